@@ -3,7 +3,6 @@
 import inspect
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar, overload
 
@@ -21,6 +20,7 @@ from epochfence.agents.tool_options import (
     tool_of,
 )
 from epochfence.calls.tools import SETTLE_MS, InDoubt, require_in_doubt
+from epochfence.clients.returned_work import run_to_end
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, error_tests
 from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
@@ -60,6 +60,7 @@ def fenced(
     name: str | None = ...,
     was: str | Iterable[str] = ...,
     in_doubt: InDoubt = ...,
+    max_attempts: int | None = ...,
 ) -> Callable[[Function], Function]: ...
 
 
@@ -83,6 +84,7 @@ def fenced(
     name: str | None = None,
     was: str | Iterable[str] = (),
     in_doubt: InDoubt = "undo",
+    max_attempts: int | None = None,
 ) -> Any:
     """Put a tool behind the fence. For a framework, the function keeps its name, parameters and docstring.
 
@@ -101,6 +103,7 @@ def fenced(
     - `was`: an earlier name of the tool, or several. The tool takes over their calls, keys and undos.
     - `in_doubt`: with "finish", a call that is late or has raised is finished, and not undone: by its late answer, by
       `lookup`, or by another try if it is `idempotent`. The caller waits for up to `max_timeout`.
+    - `max_attempts`: the most starts of the tool for one call, the first included. By default only time limits them.
 
     Example:
 
@@ -119,23 +122,42 @@ def fenced(
     """
     functions = {"key": key, "resource": resource, "before": before, "refused": refused, "labels": labels}
     _refuse_unfit(undo, lookup, functions, name)
-    times = (
-        _ms("timeout", timeout),
-        SETTLE_MS if settle is NOT_SAID else _ms("settle", settle),
-        None if max_timeout is None else _ms("max_timeout", max_timeout),
-    )
+    timeout_ms = _ms("timeout", timeout)
+    settle_ms = SETTLE_MS if settle is NOT_SAID else _ms("settle", settle)
+    max_timeout_ms = None if max_timeout is None else _ms("max_timeout", max_timeout)
     declared = error_tests(no_effect)
     hidden = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
-    options = (*times[1:], resource, before, lookup, refused, labels, hidden, name)
     earlier_names = _earlier_names(was)
     require_in_doubt(in_doubt)
+    if max_attempts is not None and (type(max_attempts) is not int or max_attempts < 1):
+        raise UsageError(f"max_attempts is {max_attempts!r:.40}: it must be a whole number from 1, or None")
     if in_doubt == "finish":
         _refuse_unfit_for_finishing(undo, timeout, max_timeout)
         _refuse_options_that_double_effects(idempotent, declared)
 
     def fence(given: Any) -> Any:
-        tool = FencedTool(given, undo, times[0], key, declared, idempotent, [], *options)
-        fenced_tool = _behind_the_fence(replace(tool, was=earlier_names, in_doubt=in_doubt))
+        tool = FencedTool(
+            given,
+            undo=undo,
+            timeout_ms=timeout_ms,
+            key=key,
+            no_effect=declared,
+            idempotent=idempotent,
+            settle_ms=settle_ms,
+            has_settle=settle is not NOT_SAID,
+            max_timeout_ms=max_timeout_ms,
+            max_attempts=max_attempts,
+            resource=resource,
+            before=before,
+            lookup=lookup,
+            refused=refused,
+            labels=labels,
+            unlogged=hidden,
+            given_name=name,
+            was=earlier_names,
+            in_doubt=in_doubt,
+        )
+        fenced_tool = _behind_the_fence(tool)
         if in_doubt == "finish" and lookup is not None and not idempotent and settle is NOT_SAID:
             _warn_of_default_settle(name or getattr(given, "name", None) or getattr(given, "__name__", ""))
         return fenced_tool
@@ -245,7 +267,7 @@ def _behind_the_fence(tool: FencedTool) -> Any:
             if run is None or run.tool is not tool:
                 return await _fence_of(tool).call_function(tool, args, named)
             with run.started():
-                return run.keep(await function(*args, **named))
+                return run.keep(await run_to_end(function(*args, **named)))
     else:
 
         @wraps(function)

@@ -44,6 +44,7 @@ from epochfence.clients.journal.interfaces import Journal
 from epochfence.compat.agents.whole_runs import WholeRuns
 from epochfence.errors import EpochfenceError, UsageError, must_be
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.event_loops import running_loop
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import closed_at_the_end
 
@@ -405,11 +406,13 @@ class Fence(WholeRuns):
         raise call.for_caller(not_done)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call a plain function behind the fence."""
+        """Call a plain function behind the fence. In the fence's event loop, a decorated `async def` is awaited."""
+        if tool.wraps_coroutine_function and running_loop() is self._core.home.loop:
+            return self.call_function(tool, args, named)
         call = self._call(tool, dict(tool.signature.bind(*args, **named).arguments))
         is_in_transaction = call.is_in_database_transaction()
         try:
-            return call.answer(call.run_blocking(call.body_of(args, named)))
+            return call.plain_answer(call.run_blocking(call.body_of(args, named)))
         except NotDone as error:
             not_done = error
         raise call.for_caller(not_done, is_in_transaction=is_in_transaction)

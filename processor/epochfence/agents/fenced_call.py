@@ -22,7 +22,15 @@ from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import Waits, future_of_this_thread, is_forsaken, running_future
 from epochfence.agents.scope.host_warnings import warn_of_unknown_site
 from epochfence.agents.tool_options import NOT_SAID, FencedTool, FenceInterface
-from epochfence.agents.values.answers import CONVERTED, NOT_STORED, TOO_LARGE, AnswerNotStoredError, stored_answer
+from epochfence.agents.values.answers import (
+    AWAITED,
+    CONVERTED,
+    NOT_STORED,
+    TOO_LARGE,
+    AnswerNotStoredError,
+    marked_as_awaited,
+    stored_answer,
+)
 from epochfence.agents.values.arguments import Given
 from epochfence.agents.values.serialization import (
     StoredValue,
@@ -39,6 +47,7 @@ from epochfence.calls.transactions import InnerCall
 from epochfence.clients.function_runner import NoEffect, OfLoop, end_of, records_messages
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
+from epochfence.clients.returned_work import require_has_run, run_to_end
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.messages import withhold_message
@@ -116,6 +125,7 @@ class FencedCall:
         """The payload of `returned`, if that is a success. A finishing call may end with another try's answer."""
         self._declared_error: BaseException | None = None
         """The error that the caller gets in place of NotDone, because `no_effect` covers it."""
+        self._was_awaitable = False
         self._run: Run | None = None
         self.not_done: NotDone | None = None
         self.is_abandoned = self.has_ended = False
@@ -255,7 +265,7 @@ class FencedCall:
         stored = partial(stored_before, self.tool)
 
         async def awaited(value: Awaitable[Any]) -> dict[str, Any]:
-            return stored(await value)
+            return stored(await run_to_end(value))
 
         def plain(values: dict[str, Any]) -> Any:
             if inspect.isawaitable(value := before(values)):
@@ -384,6 +394,10 @@ class FencedCall:
 
     def inside(self, call: RunningCall) -> AbstractContextManager[None]:
         """Around the tool's function. Fenced functions that it calls are its inner calls."""
+        return call_sites.at(self._enter(call))
+
+    def _enter(self, call: RunningCall) -> call_sites.CallSite:
+        """Note that an attempt begins, and return the site of its inner calls."""
         if self._waits is not None:
             self._waits.count()  # a thread may have made the call before the block began to wait for it
         self._run = call.run
@@ -391,7 +405,7 @@ class FencedCall:
             for run in call.run.chain:
                 run.has_unlogged = True
         is_new_run = call.run.is_later_run
-        return call_sites.at(call_sites.of_tool(self._fence, call, self.tool.name, self._site, is_new_run=is_new_run))
+        return call_sites.of_tool(self._fence, call, self.tool.name, self._site, is_new_run=is_new_run)
 
     def body_of(self, args: tuple[Any, ...], named: dict[str, Any]) -> Callable[[RunningCall], Any]:
         """The body that calls the tool's function."""
@@ -399,18 +413,29 @@ class FencedCall:
         async def awaited(call: RunningCall) -> bytes:
             bound = self._bound(args, named)
             with self._raising(), self.inside(call):
-                returned = await bound()
+                returned = self._result(await run_to_end(bound()))
             return self._payload(returned)
 
-        def plain(call: RunningCall) -> bytes:
+        async def continued(work: Awaitable[Any], site: call_sites.CallSite) -> bytes:
+            with self._raising(), call_sites.at(site):
+                returned = self._result(await run_to_end(work))
+            return self._payload(returned, was_awaitable=True)
+
+        def plain(call: RunningCall) -> bytes | Awaitable[bytes]:
             bound = self._bound(args, named)
-            with self._raising(), self.inside(call):
-                returned = bound()
-            return self._payload(returned)
+            site = self._enter(call)
+            with self._raising(), call_sites.at(site):
+                returned = self._result(bound())
+            return continued(returned, site) if inspect.isawaitable(returned) else self._payload(returned)
 
         if inspect.iscoroutinefunction(self.tool.function):
             return awaited
         return plain
+
+    def _result(self, returned: Any) -> Any:
+        """Without an annotation a generator is stored as a list. Its code is the tool's, so it runs in the attempt."""
+        is_lazy = inspect.isgenerator(returned) or isinstance(returned, map)
+        return list(returned) if is_lazy and not self.tool.forms["return"].is_annotated else returned
 
     def _bound(self, args: tuple[Any, ...], named: dict[str, Any]) -> Callable[[], Any]:
         """The function with the arguments that the log has. An earlier try may have changed a list or a dict."""
@@ -440,13 +465,21 @@ class FencedCall:
         has_messages = records_messages(self._core.calls.log.connection)
         return NoEffect(stored_error(error, self.tool.no_effect, has_messages=has_messages))
 
-    def _payload(self, returned: Any) -> bytes:
+    def _payload(self, returned: Any, *, was_awaitable: bool = False) -> bytes:
+        try:
+            require_has_run(self.tool.function, returned)
+        except UsageError as error:
+            self.error = error
+            raise
+        self._was_awaitable = was_awaitable
         self.returned = returned
         self._returned_payload = None
         if isinstance(returned, self._asks):
             raise NoEffect({"asks": True})
         form = self.tool.forms["return"]
         said, payload = stored_answer(form, returned)
+        if was_awaitable:
+            said, payload = marked_as_awaited(said)
         if NOT_STORED in said:
             self.tool.warn_once(
                 "this tool's answer cannot be stored, so a repeated call and the undo do not get it",
@@ -499,6 +532,15 @@ class FencedCall:
             cause = self._declared_error = rebuilt_error(said, self.tool.no_effect)
         self.not_done = self.failure(ended, cause)
         raise self.not_done from cause
+
+    def plain_answer(self, ended: Ended) -> Any:
+        """`answer` for the caller of a plain function. If that is a decorated `async def`, its caller will await it."""
+        answer = self.answer(ended)
+        if not self.tool.wraps_coroutine_function or self.is_direct:
+            return answer
+        assert isinstance(ended.outcome, Committed | Failed), "the call has an answer"
+        was_awaitable = self._was_awaitable or AWAITED in read(ended.outcome.payload)
+        return _ready(answer) if was_awaitable else answer
 
     def _raise_for_missing_answer(self, ended: Ended, why: str) -> NoReturn:
         """A model reads that the call was done. A program must not take the error for NotDone."""
@@ -631,3 +673,7 @@ def _recovered_answer(
 
 async def _awaited(value: Awaitable[Value]) -> Value:
     return await value
+
+
+async def _ready(value: Value) -> Value:
+    return value

@@ -108,6 +108,9 @@ class FencedTool:
     was: tuple[str, ...] = ()
     """The earlier names of the tool, whose calls it takes over."""
     in_doubt: InDoubt = "undo"
+    max_attempts: int | None = None
+    has_settle: bool = False
+    """Whether the author has set `settle`."""
 
     @property
     def name(self) -> str:
@@ -127,6 +130,12 @@ class FencedTool:
         if message not in self.warned:
             self.warned.add(message)
             log.warning(message, tool=self.name, **more)
+
+    @cached_property
+    def wraps_coroutine_function(self) -> bool:
+        """Whether the function is an ordinary decorator's wrapper around `async def`."""
+        is_plain = not inspect.iscoroutinefunction(self.function)
+        return is_plain and inspect.iscoroutinefunction(inspect.unwrap(self.function))
 
     @cached_property
     def declared_errors(self) -> NoEffectDeclaration:

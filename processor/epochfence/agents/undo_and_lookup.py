@@ -15,6 +15,7 @@ from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.function_runner import NoEffect, call_function
+from epochfence.clients.returned_work import require_has_run
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
 
@@ -28,6 +29,7 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
         answer = await _called(tool.undo, tool, effect)
         if inspect.isgenerator(answer) or inspect.isasyncgen(answer):
             raise UsageError("the undo has returned a generator, so nothing has run")
+        require_has_run(tool.undo, answer)
 
     async def lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
@@ -54,6 +56,8 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
         target=partial(target_of, tool),
         in_doubt=tool.in_doubt,
         answer_if_too_large=TOO_LARGE,
+        max_attempts=tool.max_attempts,
+        settles_after_answer=tool.has_settle and tool.settle_ms > 0,
     )
 
 

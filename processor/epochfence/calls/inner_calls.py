@@ -1,14 +1,19 @@
-"""What the inner calls of a tool mean for its failure. A refusal must not leave their effects."""
+"""What the inner calls of a tool mean for its deadline and its failure. A refusal must not leave their effects."""
 
-from collections.abc import Container
+import asyncio
+from collections.abc import Container, Iterator
+from contextlib import contextmanager
 
 from epochfence.calls.request import Services
 from epochfence.calls.rollback.wait_limits import OuterCall
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import HEARTBEATS_APART_MS, Run
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import EpochfenceError
+from epochfence.logger import Log
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
+
+log = Log()
 
 
 class InnerCallsStandError(EpochfenceError):
@@ -41,3 +46,31 @@ async def take_back_inner_calls(services: Services, run: Run, refusal: NoEffect)
     inner = await services.rollback.inner_calls(outer, run.inner)
     if inner.refusal is not None:
         raise InnerCallsStandError(inner.refusal.reason)
+
+
+@contextmanager
+def pausing_deadlines(outer: Run) -> Iterator[None]:
+    """Stop the deadlines of a run and of the runs around it, while it waits for the undo of an inner call.
+
+    The processor's watchdog knows only the timeout with which a call has opened, so a long wait can still end one.
+    """
+    open_runs = [run for run in outer.chain if not run.is_given_up]
+    pausing = asyncio.create_task(_keep_paused(open_runs))
+    try:
+        yield
+    finally:
+        pausing.cancel()
+    for run in open_runs:
+        if run.is_given_up and run.cancelling is None:
+            log.warning(
+                "a call was given up while it waited for the undo of an inner call",
+                call_id=run.call_id,
+                what_to_do="if the watchdog has ended it, let its max_timeout include the inner timeout + settle",
+            )
+
+
+async def _keep_paused(runs: list[Run]) -> None:
+    while True:
+        for run in runs:
+            run.pause()
+        await asyncio.sleep(HEARTBEATS_APART_MS / 2_000)

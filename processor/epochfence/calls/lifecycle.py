@@ -15,10 +15,11 @@ from epochfence.calls.call_log import Opened, Standing, is_absent, is_over, kind
 from epochfence.calls.conversations import has_later_effect
 from epochfence.calls.earlier_call_wait import Waiting
 from epochfence.calls.finishing.opened_call import finish_options
-from epochfence.calls.finishing.retry_loop import Caller
+from epochfence.calls.finishing.retry_loop import RetryLoop
 from epochfence.calls.finishing.rules import may_run_anew
 from epochfence.calls.finishing.tries_ledger import START_DELAY_MS, stored_ending
 from epochfence.calls.identity import Identity, raise_newest_run
+from epochfence.calls.inner_calls import pausing_deadlines
 from epochfence.calls.opening_event import opening_event
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import TAKEN_BACK, NextStep, Outcome, RunEnd
@@ -82,7 +83,7 @@ class Call:
         self._history: CallHistory | None = None
         """The decisions about the present run."""
         self._followed: str | None = None
-        self._caller: Caller | None = None
+        self._retry_loop: RetryLoop | None = None
         """Set while the present run is a finishing call."""
         self._identity = request.identity
         self._number = 0
@@ -138,15 +139,15 @@ class Call:
 
     def leave_finishing_call(self) -> None:
         """Let a finishing call go on without its cancelled caller. An equal call then gets its answer."""
-        if self._caller is not None and self.call_id is not None:
-            self._caller.stop_trying()
+        if self._retry_loop is not None and self.call_id is not None:
+            self._retry_loop.stop_trying()
             self._services.spawn(self._append_to_conversation(self._awaited(self.call_id)))
 
     def stop_waiting(self) -> None:
         """Let the request end now with its finishing call under way, as it does at `max_timeout`."""
         self._stops_waiting = True
-        if self._caller is not None:
-            self._caller.stop_waiting()
+        if self._retry_loop is not None:
+            self._retry_loop.stop_waiting()
 
     # ---- 1. open the run ---------------------------------------------------------------------------------------------
 
@@ -231,7 +232,7 @@ class Call:
 
     # ---- 2. start the tool, or join the run --------------------------------------------------------------------------
 
-    def _start_tool(self, opened: _OpenedRun) -> SingleTry | Caller:
+    def _start_tool(self, opened: _OpenedRun) -> SingleTry | RetryLoop:
         """Begin the first try in a task of its own. Nothing may be awaited between the right to start and this."""
         permit, event, free, is_delayed = opened
         assert isinstance(permit, Permit), "only an open call starts"
@@ -243,7 +244,7 @@ class Call:
         tries.begin_first_try(free, is_delayed=is_delayed)
         return tries
 
-    async def _join(self, state: Standing) -> SingleTry | Caller | None:
+    async def _join(self, state: Standing) -> SingleTry | RetryLoop | None:
         """Prepare to wait for a run that another request has started. None if its outcome is known already.
 
         The labels of the stored ToolCall say whether it is a finishing call, because the tool may have changed since.
@@ -258,8 +259,8 @@ class Call:
         self._watch(state.call_id, is_followed=is_finishing(event.labels))
         return self._tries_of(state, event)
 
-    def _tries_of(self, state: Opened, event: ToolCall) -> SingleTry | Caller:
-        """The object that runs the tool and waits: `Caller` finishes a call in doubt, and `SingleTry` gives it up."""
+    def _tries_of(self, state: Opened, event: ToolCall) -> SingleTry | RetryLoop:
+        """The runner of the tool: `RetryLoop` finishes a call in doubt, and `SingleTry` gives it up."""
         assert self._history is not None, "the run is watched"
         request = self.request
         run = Run(request.tool, state.call_id, request.outer, self._services.record_heartbeat)
@@ -267,14 +268,14 @@ class Call:
         run.resources = frozenset(request.resources)
         run.is_later_run = run.lineage.call_id != self._identity.first_id
         if is_finishing(event.labels):
-            self._caller = Caller(self._services, request, self._prerequisites, event, run, self._history)
-            return self._caller
+            self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, run, self._history)
+            return self._retry_loop
         assert isinstance(state, Permit), "a fenced call has no further try"
         return SingleTry(self._services, request, self._prerequisites, event, run, self._history, state)
 
     # ---- 3. wait for the outcome -------------------------------------------------------------------------------------
 
-    async def _wait_for_outcome(self, opened: _OpenedRun, tries: SingleTry | Caller | None) -> Ended:
+    async def _wait_for_outcome(self, opened: _OpenedRun, tries: SingleTry | RetryLoop | None) -> Ended:
         """Wait for the run, and tell its outer call the outcome, unless a late answer may still be kept."""
         state = opened.state
         if tries is not None:
@@ -287,7 +288,7 @@ class Call:
         assert not isinstance(state, Permit), "an open run is waited for"
         self._leave_run()
         state = await self._wait_until_outer_may_write(state)
-        is_finished = isinstance(tries, Caller)
+        is_finished = isinstance(tries, RetryLoop)
         if is_finished:
             self._wait_until_s = self._end_of_a_wait_s()  # the time of a doubt is no wait for other calls
         if self.request.outer is not None and (not is_finished or repetition_rules.is_final(state)):
@@ -308,10 +309,12 @@ class Call:
         sharing = [run for run in request.outer.chain if not run.resources.isdisjoint(request.resources)]
         if not sharing or self.is_cancelled:
             return outcome
-        async with aclosing(self._calls.states(outcome.call_id, self._end_of_a_wait_s(), with_reason=True)) as states:
-            async for state in states:
-                if state is not None and not isinstance(state, Permit) and _has_no_undo_to_come(state):
-                    return state
+        states = self._calls.states(outcome.call_id, self._end_of_a_wait_s(), with_reason=True)
+        with pausing_deadlines(request.outer):
+            async with aclosing(states):
+                async for state in states:
+                    if state is not None and not isinstance(state, Permit) and _has_no_undo_to_come(state):
+                        return state
         return outcome
 
     def _note_success(self, outcome: Outcome) -> None:
@@ -320,7 +323,7 @@ class Call:
             return
         if self.request.resources:
             self._services.resources.note_success(outcome)
-        if self._caller is not None and self.request.conversation is not None:
+        if self._retry_loop is not None and self.request.conversation is not None:
             self._services.equal_calls.note_success(self.request.conversation, outcome)
 
     def _watch(self, call_id: str, *, is_followed: bool = True) -> CallHistory:
@@ -343,7 +346,7 @@ class Call:
         """Release all that the request holds for the present run. It may be called twice."""
         self._waiting.leave()
         self._stop_watching()
-        self._caller = None
+        self._retry_loop = None
         self.call_id = None
 
     # ---- 4. the outcome of a run that this request has not started --------------------------------------------------

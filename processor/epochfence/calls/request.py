@@ -98,4 +98,4 @@ class Services:
     def record_heartbeat(self, run: Run) -> None:
         """Tell the other replicas that the tool is still at work."""
         heartbeats = self.calls.ledger(ledgers.heartbeats(CallRef(run.call_id, run.incarnation)))
-        self.spawn(heartbeats.append(Heartbeat(), keep_ms=run.tool.quiet_ms))
+        self.spawn(heartbeats.append(Heartbeat(round(run.paused_s * 1000)), keep_ms=run.tool.quiet_ms))

@@ -100,6 +100,9 @@ class Run:
         self.cancelling: asyncio.Task[Any] | None = None
         """Writes the caller's cancellation. The tool's answer waits for it, because the first in the log counts."""
         self.deadline_s = self._latest_s = self._recorded_s = 0.0
+        self.paused_s = 0.0
+        """The time by which `pause` has moved the deadline."""
+        self._paused_until_s = 0.0
         self._loop = asyncio.get_running_loop()
         self._record_heartbeat = record_heartbeat
 
@@ -154,12 +157,24 @@ class Run:
         self.deadline_s += seconds
         self._latest_s += seconds
 
+    def pause(self) -> None:
+        """Stop the deadline's clock for the next HEARTBEATS_APART_MS, and tell the other replicas."""
+        if self.is_given_up or (self.is_late and not self.tool.finishes):
+            return
+        now_s = self._loop.time()
+        until_s = now_s + HEARTBEATS_APART_MS / 1000
+        added_s = until_s - max(now_s, self._paused_until_s)
+        self._paused_until_s = until_s
+        self.paused_s += added_s
+        self.postpone(added_s)
+        self._record_heartbeat(self)
+
     def heartbeat(self) -> None:
         """Start the timeout anew, up to the tool's `max_timeout_ms`. After the deadline it does nothing."""
         if self.tool.longest_ms == self.tool.timeout_ms or self.is_late:
             return
         now_s = self._loop.time()
-        self.deadline_s = min(now_s + self.tool.timeout_ms / 1000, self._latest_s)
+        self.deadline_s = min(max(now_s, self._paused_until_s) + self.tool.timeout_ms / 1000, self._latest_s)
         if now_s - self._recorded_s >= HEARTBEATS_APART_MS / 1000 and not self._loop.is_closed():
             self._recorded_s = now_s
             self._loop.call_soon_threadsafe(self._record_heartbeat, self)

@@ -5,7 +5,6 @@ tool is `idempotent`, a repetition replaces a try whose process has died: see `f
 """
 
 import asyncio
-from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 
@@ -15,30 +14,24 @@ from epochfence.calls.finishing.lease import Lease, lease_ms
 from epochfence.calls.finishing.tries_ledger import TriesLedger
 from epochfence.calls.inner_calls import take_back_inner_calls
 from epochfence.calls.large_answers import fitted_answer
+from epochfence.calls.lookup_polling import poll_lookup
 from epochfence.calls.open_calls import target_of
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Outcome, Request, Services
 from epochfence.calls.resources import Free
 from epochfence.calls.run_state import Phase, Run, RunEvent, RunningCall, effect_of
-from epochfence.calls.tools import Effect, Tool
 from epochfence.clients import tracing
+from epochfence.clients.attempt_verdict import may_show_later, verdict_of
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.cluster_retries import pauses_s, retry
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Permit
 from epochfence.clients.round_trip import end_tasks, question
-from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.errors import ClusterError, EpochfenceError
-from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.relations import CLAIMS
 from epochfence.protocol.conventions.tries import Tries
 from epochfence.protocol.events import ToolCall
-from epochfence.system.asyncio_compat import timeout_at
-
-log = Log()
-
-_LONGEST_PAUSE_S = 1.0
 
 
 class OtherTryInDoubtError(EpochfenceError):
@@ -127,7 +120,10 @@ class SingleTry:
         return self.run.phase not in (Phase.ENTERING, Phase.NOT_STARTED)
 
     def _deadline_s(self) -> float:
-        return self.run.deadline_s if self._has_try else max(self._permit.deadline_s, self._other_deadline_s)
+        if self._has_try:
+            return self.run.deadline_s
+        running = self._services.unfinished.runs.get(self.run.call_id, self.run)
+        return max(self._permit.deadline_s + running.paused_s, self._other_deadline_s)
 
     async def _take_over(self, ledger: TriesLedger) -> None:
         """Begin the next try when the lease of the newest one has expired. It runs until it is cancelled."""
@@ -139,6 +135,8 @@ class SingleTry:
                 return
             left_ms = rules.deadline_ms(reading.tries, self.run.tool.settle_ms) - self._calls.now_ms()
             self._other_deadline_s = asyncio.get_running_loop().time() + left_ms / 1000
+            if not self.run.tool.has_attempt_after(reading.tries.begun):
+                return
             if self._calls.now_ms() < due_ms:
                 await asyncio.sleep((due_ms - self._calls.now_ms() + 1) / 1000)
                 continue
@@ -217,44 +215,26 @@ async def _end_after_first_try(ledger: TriesLedger | None) -> bool:
 
 
 async def _answer_of_tool_or_lookup(request: Request, call: RunningCall, before: bytes | None) -> bytes:
-    """The tool's answer. After an error that is no refusal, `lookup` may still find it before the deadline."""
+    """The tool's answer. After an error, `lookup` may still find it before the deadline."""
     run = call.run
+    follows_doubt = call.attempt > 1
     try:
         return await request.execute(call)
     except Exception as error:
-        if request.tool.lookup is None or isinstance(error, NoEffect) or (call.attempt == 1 and is_refusal(error)):
+        verdict = verdict_of(error, is_declared=isinstance(error, NoEffect), follows_doubt=follows_doubt)
+        if not verdict.needs_lookup or request.tool.lookup is None or run.is_late:
             raise
         run.apply(RunEvent.LOST)
-        effect = effect_of(call, before, request.labels)
-        answer = await _look_up(request.tool, effect, run.deadline_s, lambda: run.is_late)
+        answer = await poll_lookup(
+            request.tool,
+            effect_of(call, before, request.labels),
+            deadline_s=run.deadline_s,
+            may_show_later=may_show_later(error, follows_doubt=follows_doubt),
+            goes_on=lambda: not run.is_late,
+        )
         if answer is None:
             raise
         return answer
-
-
-async def _look_up(tool: Tool, effect: Effect, deadline_s: float, is_late: Callable[[], bool]) -> bytes | None:
-    """Ask the tool's `lookup` for a lost answer, until the deadline or until no request can land any more.
-
-    Returns None if it finds nothing. Raises NoEffect if the lookup says that the call was refused.
-    """
-    assert tool.lookup is not None
-    loop = asyncio.get_running_loop()
-    pauses = pauses_s()
-    settled_s = loop.time() + tool.settle_ms / 1000
-    with suppress(TimeoutError):
-        async with timeout_at(deadline_s):
-            while not is_late():
-                is_last = loop.time() >= settled_s
-                try:
-                    answer = await tool.lookup(effect)
-                    if answer is not None or is_last:
-                        return answer
-                except NoEffect:
-                    raise
-                except Exception as error:  # noqa: BLE001 - the user's function
-                    log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__)
-                await asyncio.sleep(min(next(pauses), _LONGEST_PAUSE_S, tool.timeout_ms / 10_000))
-    return None
 
 
 async def _answer_by_lookup(services: Services, request: Request, permit: Permit, ledger: TriesLedger | None) -> None:
@@ -267,12 +247,16 @@ async def _answer_by_lookup(services: Services, request: Request, permit: Permit
         opening = await calls.tool_call(permit.call_id, permit.incarnation)
         start = await calls.ledger(ledgers.start(ref_of(permit))).read_newest()
         left_ms = opening.occurred_at_ms + request.tool.timeout_ms - calls.now_ms()
+        if left_ms <= 0:
+            return
         deadline_s = asyncio.get_running_loop().time() + left_ms / 1000
         key = permit.idempotency_key
         given = ToolRun(opening.call_id, opening.tool, opening.arguments, permit.token, key, "", deadline_s, 1)
         effect = effect_of(given, None if start is None else start.before, request.labels)
         try:
-            answer = await _look_up(request.tool, effect, deadline_s, lambda: left_ms <= 0)
+            answer = await poll_lookup(
+                request.tool, effect, deadline_s=deadline_s, may_show_later=True, goes_on=lambda: True
+            )
         except NoEffect as refusal:
             if await _end_after_first_try(ledger):
                 await calls.planner.fail(permit, refusal.payload)

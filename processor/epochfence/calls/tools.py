@@ -74,6 +74,8 @@ class Tool:
     - `in_doubt`: with "finish", a late answer is taken, and a lost one is looked up or asked for again. The caller then
       waits for up to `max_timeout_ms`, by default twice `timeout_ms + settle_ms`.
     - `answer_if_too_large`: is stored in place of an answer that the log would refuse. Without it, the call is undone.
+    - `max_attempts`: the most starts of the tool for one call. None: only time limits them.
+    - `settles_after_answer`: the effect may follow a late answer, so the last undo still waits for `settle_ms`.
     """
 
     name: str
@@ -89,6 +91,8 @@ class Tool:
     target_scope: str = ""
     in_doubt: InDoubt = "undo"
     answer_if_too_large: bytes | None = None
+    max_attempts: int | None = None
+    settles_after_answer: bool = False
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -98,6 +102,10 @@ class Tool:
             raise UsageError(f"{self.name}: its timeout must be 1 ms to 30 days, and not longer than its max_timeout")
         if not 0 <= self.settle_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its settle must be 0 to 30 days")
+
+    def has_attempt_after(self, attempts: int) -> bool:
+        """Whether `max_attempts` allows another start of the tool."""
+        return self.max_attempts is None or attempts < self.max_attempts
 
     @cached_property
     def finishes(self) -> bool:

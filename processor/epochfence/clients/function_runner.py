@@ -15,7 +15,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from epochfence.clients.attempt_verdict import AttemptVerdict, verdict_of
 from epochfence.clients.bodies import Body, NoBodyError, as_bytes, as_payload
+from epochfence.clients.returned_work import run_to_end
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
 from epochfence.clients.tool_errors.messages import is_withheld, logged_detail, reason_of
@@ -95,14 +97,14 @@ async def run_tool(
     other error.
     """
     end = await end_of(function, run, begin_before_s=run.deadline_s)
-    if isinstance(end.error, NoEffect):
-        return FunctionOutcome(Outcome.FAILURE, end.error.payload)
-    if end.error is None:
+    is_covered = end.error is not None and no_effect is not None and no_effect.covers(end.error)
+    verdict = verdict_of(end.error, is_declared=is_covered or isinstance(end.error, NoEffect))
+    if verdict is AttemptVerdict.SUCCESS:
         return FunctionOutcome(Outcome.SUCCESS, end.payload or b"")
+    assert end.error is not None
+    if verdict is AttemptVerdict.NO_EFFECT:
+        return FunctionOutcome(Outcome.FAILURE, _payload_of_refusal(end.error, messages=messages))
     if no_effect is not None:
-        if no_effect.covers(end.error):
-            reason = reason_of(end.error) if messages and not is_withheld(end.error) else ""
-            return FunctionOutcome(Outcome.FAILURE, as_bytes({"error": type(end.error).__name__, "message": reason}))
         no_effect.advise_on(end.error)
     if isinstance(end.error, AbortedError):
         error = end.error.reason
@@ -111,6 +113,13 @@ async def run_tool(
         error = end.error
         why = warn_of_outcome("a tool", run.tool, run.call_id, error)
     return FunctionOutcome(Outcome.UNKNOWN, None, with_message(why, error, messages=messages))
+
+
+def _payload_of_refusal(error: BaseException, *, messages: bool) -> bytes | None:
+    if isinstance(error, NoEffect):
+        return error.payload
+    reason = reason_of(error) if messages and not is_withheld(error) else ""
+    return as_bytes({"error": type(error).__name__, "message": reason})
 
 
 def records_messages(connection: object) -> bool:
@@ -170,12 +179,12 @@ async def end_of(
     running = asyncio.current_task()
     try:
         if _needs_no_thread(function):
-            answer = await function(argument)
+            answer = await run_to_end(function(argument))
         else:
             ended = await _run_in_thread(function, argument, begin_before_s, threads)
             if isinstance(ended, FunctionEnd):
                 return ended
-            answer = await ended
+            answer = await run_to_end(ended)
         return FunctionEnd(as_payload(answer), None)
     except BaseException as error:
         if _ends_the_task(running, error):
@@ -206,13 +215,11 @@ def _needs_no_thread(function: Callable[[Any], Any]) -> bool:
 async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
     """Await a coroutine function, or run a plain function in a thread. `end_of` also handles errors."""
     if _needs_no_thread(function):
-        return await function(argument)
+        return await run_to_end(function(argument))
     slot = CURRENT_SLOT.get()
     run_in_thread = callback_threads.start if slot is None else slot.run_in_thread
     answer = await run_in_thread(partial(function, argument))
-    if inspect.isawaitable(answer):
-        return await answer
-    return answer
+    return await run_to_end(answer)
 
 
 class OfLoop:

@@ -31,10 +31,10 @@ async def hides(inner):
     raise RuntimeError
 
 
-def finishing(body):
+def finishing(body, **options):
     tries = []
 
-    @fenced(undo=lambda undo: None, in_doubt="finish", idempotent=True)
+    @fenced(undo=lambda undo: None, in_doubt="finish", idempotent=True, **options)
     async def order() -> str:
         tries.append(1)
         await body(len(tries))
@@ -44,14 +44,23 @@ def finishing(body):
 
 
 @pytest.mark.parametrize("options", [{}, {"undo": None}], ids=["undone", "escalated"])
-@pytest.mark.parametrize(("handle", "expected_tries"), [(propagates, 1), (wraps, 1), (groups, 1), (hides, 3)])
+@pytest.mark.parametrize("handle", [propagates, wraps, groups])
 @scene
-async def test_a_dead_inner_call_ends_the_retries(shop, handle, expected_tries, options):
+async def test_a_dead_inner_call_ends_the_retries(shop, handle, options):
     add = shop.tool(**options)
     order, tries = finishing(lambda _: handle(add("a", lands=1)))
     error = await shop.ask(await shop.open(add, order), order)
     assert not error.is_under_way
-    assert len(tries) == expected_tries
+    assert len(tries) == 1
+
+
+@scene
+async def test_a_tool_that_hides_its_dead_inner_call_is_retried_up_to_its_limit(shop):
+    add = shop.tool()
+    order, tries = finishing(lambda _: hides(add("a", lands=1)), max_attempts=5)
+    assert isinstance(await shop.ask(await shop.open(add, order), order), NotDone)
+    await asyncio.sleep(300)
+    assert (len(tries), shop.started, shop.changed) == (5, ["a"], {})
 
 
 @scene

@@ -6,7 +6,7 @@ from itertools import pairwise
 import httpx
 import pytest
 
-from epochfence.agents import NotDone, fenced, is_refusal, this_call
+from epochfence.agents import fenced, is_refusal, this_call
 from epochfence.audit.search import find
 from epochfence.clients import Failed, MemoryJournal, Planner, ToolGateway
 from epochfence.errors import UsageError
@@ -219,13 +219,6 @@ async def test_a_refused_retry_ends_the_retries_but_not_the_doubt(shop):
     heard, took = await play(shop, backend.tool(**BY_KEY, no_effect=is_refusal))
     assert (heard.is_without_effect, len(backend.sent), backend.rows, took < 1) == (False, 2, {}, True)
     assert "HTTP 401" in str(heard)
-
-
-@scene
-async def test_three_equal_bugs_end_the_retries_and_the_wait(shop):
-    backend = Backend(*(["write", kind()] for kind in (KeyError, TypeError, *[KeyError] * 9)))
-    heard, took = await play(shop, backend.tool(**BY_KEY))
-    assert (type(heard), len(backend.sent), backend.rows, took < 5) == (NotDone, 5, {}, True)
 
 
 @scene

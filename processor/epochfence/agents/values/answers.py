@@ -5,6 +5,8 @@
 | has a JSON form | `returned`, with `shape` and `kind` if they are needed to rebuild it |
 | has objects with a method such as `to_dict` | `returned` has what those methods give, and `converted` is set |
 | has neither, or is too large | `not_stored` says why |
+
+`awaited` is set if a plain function has returned an awaitable, and the answer is its result.
 """
 
 import inspect
@@ -17,6 +19,7 @@ from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import PortableError
 from epochfence.wire.jsonl import canonical_json
 
+AWAITED = "awaited"
 CONVERTED = "converted"
 NOT_STORED = "not_stored"
 TOO_LARGE = as_bytes({NOT_STORED: "it is larger than max_body_bytes"})
@@ -37,6 +40,11 @@ def stored_answer(form: Form, returned: Any) -> tuple[dict[str, Any], bytes]:
         with suppress(Exception):  # the user's serializers run here
             return _stored(form, returned, (*_OF_RECORDS, *_OF_RESPONSES))
     return _with_bytes({NOT_STORED: f"this {type(returned).__name__} has no JSON form"})
+
+
+def marked_as_awaited(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
+    """The payload with the mark `awaited`, and its bytes."""
+    return _with_bytes(payload | {AWAITED: True})
 
 
 def stored_finding(form: Form, found: Any) -> tuple[dict[str, Any], bytes]:

@@ -5,22 +5,25 @@ goes only into the ledger, because a Result would fence the call while another t
 """
 
 import asyncio
-import traceback
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.lease import Lease
 from epochfence.calls.finishing.opened_call import OpenedCall, retry_delay_ms
-from epochfence.calls.finishing.retry_rules import FailedTry, Reaction, reaction_to
+from epochfence.calls.finishing.retry_rules import FailedAttempt, Reaction, reaction_to
 from epochfence.calls.inner_calls import InnerCallsStandError, is_caused_by, take_back_inner_calls
+from epochfence.calls.lookup_polling import poll_lookup
 from epochfence.calls.request import Request, Services
-from epochfence.calls.run_state import RunEvent, RunningCall
+from epochfence.calls.run_state import RunEvent, RunningCall, effect_of
 from epochfence.clients import tracing
+from epochfence.clients.attempt_verdict import AttemptVerdict, may_be_lagging_read, may_show_later, verdict_of
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, end_of, records_messages, warn_of_outcome, with_message
 from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.tool_errors.table import ErrorKind
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.remarks import ERROR
@@ -39,7 +42,7 @@ class WaitingCaller(Protocol):
         """Whether the tool may run again. Raises ClusterError."""
 
 
-class OneTry:
+class Attempt:
     """The try with the number `running.attempt`.
 
     `is_retry`: an earlier try may have an effect. `previous`: the caller's try before this one.
@@ -53,17 +56,22 @@ class OneTry:
         running: RunningCall,
         *,
         is_retry: bool,
-        previous: "OneTry | None",
+        before: bytes | None,
+        previous: "Attempt | None",
     ) -> None:
         self._services = services
         self._request = request
         self._call = call
         self._running = running
         self._is_retry = is_retry
+        self._follows_doubt = is_retry
+        """Whether an earlier start of the tool may have an effect, also one under this lease."""
+        self._settled_ms = 0
         self._lease = Lease(call.calls, call.ledger, running.run)
-        self._error_origin: object = None if previous is None else previous._error_origin
-        self._equal_errors: int = 0 if previous is None else previous._equal_errors
-        self._requests = running.attempt
+        self._before = before
+        self._requests: int = running.attempt if previous is None else max(running.attempt, previous._requests + 1)
+        """The starts of the tool so far. The ledger lacks those that were repeated after a rate limit."""
+        self._is_found = False
         self._retry_after_ms = 0
         self.try_at_ms = 0
         """The time for the caller's next try. 0 if the caller does not wait that long."""
@@ -94,20 +102,35 @@ class OneTry:
             answer, error = await end_of(self._request.execute, self._running)
             if error is None:
                 return answer, None, Reaction.GO_ON
-            if isinstance(error, NoBodyError):  # another try would meet the same value
-                return None, error, Reaction.DROP
-            reaction = reaction_to(self._note_failure(error, caller), has_lookup=self._call.options.has_lookup)
+            failed = self._note_failure(error, caller)
+            reaction = reaction_to(failed, has_lookup=self._call.options.has_lookup)
+            if reaction in (Reaction.DROP, Reaction.LEAVE) and self._call.options.has_lookup:
+                answer = await self._look_up(error, failed.verdict)
+                self._is_found = answer is not None
+            if self._is_found:
+                return answer, None, Reaction.GO_ON
             if reaction is not Reaction.REPEAT:
                 return None, error, reaction
+            self._follows_doubt |= failed.verdict is AttemptVerdict.REFUSED
             if not await self._wait_to_repeat(caller):
-                return None, error, Reaction.FAIL
+                return None, error, reaction_to(failed._replace(is_last=True), has_lookup=False)
 
-    def _note_failure(self, error: BaseException, caller: WaitingCaller) -> FailedTry:
-        """Count the error, set the time of the next try, and return the facts for the rules."""
-        origin = _origin_of(error)
-        self._equal_errors = self._equal_errors + 1 if origin == self._error_origin else 1
-        self._error_origin = origin
+    async def _look_up(self, error: BaseException, verdict: AttemptVerdict) -> bytes | None:
+        """Ask `lookup` before the caller is told of a failure. Only before the undo of a refusal is it polled."""
+        tool = self._call.tool
+        is_polled = verdict is AttemptVerdict.REFUSED and not self._is_retry
+        with suppress(NoEffect):  # the compensation asks again
+            return await poll_lookup(
+                tool,
+                effect_of(self._running, self._before, self._request.labels),
+                deadline_s=asyncio.get_running_loop().time() + (tool.timeout_ms + tool.settle_ms) / 1000,
+                may_show_later=is_polled and may_show_later(error, follows_doubt=False),
+                goes_on=lambda: is_polled and not self._running.run.is_over,
+            )
+        return None
 
+    def _note_failure(self, error: BaseException, caller: WaitingCaller) -> FailedAttempt:
+        """Set the time of the next attempt, and return the facts for the rules."""
         now_ms = self._call.calls.now_ms()
         classified = classify(error)
         asked_ms = classified.retry_after_ms(now_ms)
@@ -115,19 +138,19 @@ class OneTry:
         can_wait = asked_ms is not None and caller.can_wait_ms(delay_ms)
         self._retry_after_ms = 0 if asked_ms is None else now_ms + asked_ms
         self.try_at_ms = now_ms + delay_ms if asked_ms is None or can_wait else 0
-        return FailedTry(
-            classified.kind,
-            is_declared=isinstance(error, NoEffect),
+        self._settled_ms = self._settled_ms or now_ms + self._call.tool.settle_ms
+        can_repeat = self._call.tool.idempotent and now_ms < self._settled_ms and caller.can_wait_ms(delay_ms)
+        return FailedAttempt(
+            verdict_of(error, is_declared=isinstance(error, NoEffect), follows_doubt=self._follows_doubt),
             is_retry=self._is_retry,
-            is_conflict=classified.is_conflict,
-            can_wait_for_retry_after=can_wait,
-            equal_in_a_row=self._equal_errors,
-            has_dead_inner_call=bool(self._running.run.dead_inner),
-            is_caused_by_dead_inner_call=is_caused_by(error, self._running.run.dead_inner),
+            is_last=not self._call.tool.has_attempt_after(self._requests),
+            can_wait_out_rate_limit=can_wait and classified.kind is ErrorKind.TRANSIENT,
+            can_wait_out_lag=can_repeat and may_be_lagging_read(error),
+            is_dead_end=isinstance(error, NoBodyError) or is_caused_by(error, self._running.run.dead_inner),
         )
 
     async def _wait_to_repeat(self, caller: WaitingCaller) -> bool:
-        """Wait for `Retry-After`. Returns False if the tool must not run again."""
+        """Wait for `Retry-After` or the backoff. Returns False if the tool must not run again."""
         await asyncio.sleep((self.try_at_ms - self._call.calls.now_ms()) / 1000)
         self._requests += 1
         try:
@@ -145,7 +168,9 @@ class OneTry:
         """Send the answer. If the call was in doubt, the answer says how it was finished."""
         run = self._running.run
         run.apply(RunEvent.RETURNED)
-        if self._running.attempt > 1:
+        if self._is_found:
+            await self._call.send_answer(answer, FinishedBy.LOOKUP)
+        elif self._running.attempt > 1:
             await self._call.send_answer(answer, FinishedBy.ANOTHER_TRY, is_resent=not self._is_retry)
         elif run.is_late:
             with tracing.span("late answer", run.tool.name, call_id=run.call_id):
@@ -155,7 +180,7 @@ class OneTry:
 
     async def _report_no_effect(self, refusal: NoEffect) -> None:
         await self._lease.stop_renewing()
-        if self._is_retry:
+        if self._follows_doubt:
             self.error_remark = f"{ERROR}{type(refusal.__cause__ or refusal).__name__}"
             await self._record_end(lands_until_ms=0)
         else:
@@ -182,12 +207,6 @@ class OneTry:
             return rules.drop(ended, number) if drops else ended
 
         return await retry(partial(self._call.ledger.change, transition))
-
-
-def _origin_of(error: BaseException) -> object:
-    """Equal for errors of one class that one line has raised."""
-    places = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)]
-    return type(error), places[-1:]
 
 
 async def report_refusal(services: Services, call: OpenedCall, running: RunningCall, refusal: NoEffect) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from epochfence.call_view.progress import cancels
 from epochfence.calls.call_log import Standing, is_over, known
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.attempt import OneTry, report_refusal
+from epochfence.calls.finishing.attempt import Attempt, report_refusal
 from epochfence.calls.finishing.lease import Lease
 from epochfence.calls.finishing.opened_call import Lookups, OpenedCall
 from epochfence.calls.finishing.retry_rules import Reaction
@@ -40,7 +40,7 @@ from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 _ENDINGS = {NextAction.CLOSE: Ending.ABSENT, NextAction.UNDO: Ending.DROPPED}
 
 
-class Caller:
+class RetryLoop:
     """One caller's wait for a finishing call.
 
     `opening` is the call's ToolCall. `run` has the state of this caller's tries, and `history` gets each new decision.
@@ -67,13 +67,13 @@ class Caller:
         self.run = run
         self._history = history
         self._loop = asyncio.get_running_loop()
-        self._until_s = self._loop.time() + call.tool.longest_ms / 1000
+        self._unpaused_until_s = self._loop.time() + call.tool.longest_ms / 1000
         self._lookups = Lookups(call.calls, call.tool)
         self._reading = Reading(call.ledger.first, 0)
         self._may_try = True
         self._has_started = not call.has_resources
         self._before: bytes | None = None
-        self._newest_try: OneTry | None = None
+        self._newest_try: Attempt | None = None
         self._try_at_ms = 0
         self._has_answer = False
         self._is_cancelled = False
@@ -107,7 +107,7 @@ class Caller:
 
     def stop_waiting(self) -> None:
         """End the wait now, as `max_timeout` does."""
-        self._until_s = self._loop.time()
+        self._unpaused_until_s = -math.inf
         self._wake()
 
     def can_wait_ms(self, delay_ms: int) -> bool:
@@ -146,6 +146,11 @@ class Caller:
                 state = await self._after_pause(state, self._on_loop_clock_s(until_ms))
 
     # ---- what is known ----------------------------------------------------------------------------------------------
+
+    @property
+    def _until_s(self) -> float:
+        """The end of this caller's wait, on the event loop's clock."""
+        return self._unpaused_until_s + self.run.paused_s
 
     @property
     def _has_logged_arguments(self) -> bool:
@@ -209,6 +214,7 @@ class Caller:
             has_answer=self._has_answer or self.run.phase is Phase.ANSWERED,
             runs_here=unfinished.is_tool_running(call_id),
             may_try=self.can_wait_ms(self._reading.tries.retry_after_ms - self._call.calls.now_ms())
+            and self._call.tool.has_attempt_after(self._reading.tries.begun)
             and not is_outer_over
             and not has_lost_resources,
             opened_ms=self._opening.occurred_at_ms,
@@ -305,9 +311,9 @@ class Caller:
 
     # ---- tries ------------------------------------------------------------------------------------------------------
 
-    def _spawn_try(self, one_try: Coroutine[Any, Any, None]) -> None:
+    def _spawn_try(self, attempt: Coroutine[Any, Any, None]) -> None:
         """Run a try in a task of its own."""
-        self.run.task = self._services.spawn(one_try)
+        self.run.task = self._services.spawn(attempt)
         self._services.unfinished.note_try(self.run)
 
     async def _first_try(self, free: list[Free], *, is_delayed: bool) -> None:
@@ -325,13 +331,19 @@ class Caller:
     async def _try(self, number: int, *, is_retry: bool) -> None:
         """Run the tool once as the try `number`. Then set the times for the next lookup and the next try."""
         running = self._running_call(number)
-        one_try = OneTry(
-            self._services, self._request, self._call, running, is_retry=is_retry, previous=self._newest_try
+        attempt = Attempt(
+            self._services,
+            self._request,
+            self._call,
+            running,
+            is_retry=is_retry,
+            before=self._before,
+            previous=self._newest_try,
         )
-        self._newest_try = one_try
-        reaction = await one_try.run(self)
+        self._newest_try = attempt
+        reaction = await attempt.run(self)
         self._lookups.begin_at(self._call.calls.now_ms())
-        self._try_at_ms = one_try.try_at_ms
+        self._try_at_ms = attempt.try_at_ms
         if reaction is not Reaction.GO_ON:
             self._may_try = False
         if reaction is Reaction.LEAVE:

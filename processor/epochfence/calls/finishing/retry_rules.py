@@ -1,38 +1,34 @@
-"""The rules for a try that has raised. Nothing here reads a clock or the log.
+"""What a finishing call does after the verdict on an attempt that has raised. Nothing here reads a clock or the log.
 
-1. A declared error ends the call without an effect, unless an earlier try may have one. If the backend names a time
-   for another request, and the caller waits that long, the tool is repeated then.
-2. An undeclared refusal ends the finishing, because the tool may have done a part of its work. The call is undone,
-   found absent or escalated.
-3. The refusal of a retry says nothing about the earlier try, but a further retry would be refused too. Only `lookup`
-   can still help. A conflict is different: the earlier request may still have the key.
-4. After the same bug in three tries in a row, the caller leaves.
-5. An inner call that has failed for good fails in every try. If it has caused the error, the finishing ends. A tool
-   may hide the cause, so three equal errors after such a call end it too.
+1. An attempt without an effect ends the call. If the backend names a time for another request, and the caller waits
+   that long, the tool is repeated then.
+2. An undeclared refusal ends the finishing. So does an error that every attempt would get, such as the failure of an
+   inner call that has failed for good. The call is undone, found absent or escalated.
+3. A 404 to a read is no refusal until `settle` has passed, because the read may lag behind the tool's write. Meanwhile
+   `lookup` is polled. Without one, an idempotent tool is repeated.
+4. The refusal of a retry says nothing about the earlier attempt. Only `lookup` can still help.
+5. After `max_attempts` the caller leaves, as at `max_timeout`.
 6. Any other error leaves the call in doubt.
 """
 
 from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.clients.tool_errors.table import ErrorKind
-
-EQUAL_BUGS = 3
+from epochfence.clients.attempt_verdict import AttemptVerdict
 
 
-class FailedTry(NamedTuple):
-    """The facts about a try that has raised."""
+class FailedAttempt(NamedTuple):
+    """The facts about an attempt that has raised."""
 
-    kind: ErrorKind
-    is_declared: bool
-    """The tool has said that this try has had no effect."""
+    verdict: AttemptVerdict
     is_retry: bool
-    """An earlier try may have an effect."""
-    is_conflict: bool = False
-    can_wait_for_retry_after: bool = False
-    equal_in_a_row: int = 1
-    has_dead_inner_call: bool = False
-    is_caused_by_dead_inner_call: bool = False
+    """An earlier attempt may have an effect."""
+    is_last: bool
+    """`max_attempts` allows no other."""
+    can_wait_out_rate_limit: bool
+    can_wait_out_lag: bool
+    is_dead_end: bool
+    """Every attempt would get this error."""
 
 
 class Reaction(Enum):
@@ -41,28 +37,27 @@ class Reaction(Enum):
     FAIL = auto()
     """End the call without an effect."""
     REPEAT = auto()
-    """Wait for `Retry-After`, and run the tool again. No doubt has begun."""
+    """Wait, and run the tool again under the same lease."""
     DROP = auto()
     """End the finishing."""
     LOOK_ONLY = auto()
     """Wait on, but begin no further try."""
     LEAVE = auto()
-    """Stop waiting. The call stays in doubt, and a later caller may retry."""
+    """Stop waiting. The call stays in doubt."""
     GO_ON = auto()
 
 
-def reaction_to(failed: FailedTry, *, has_lookup: bool) -> Reaction:
+def reaction_to(failed: FailedAttempt, *, has_lookup: bool) -> Reaction:
     """Apply the rules of this module."""
-    if failed.is_declared and not failed.is_retry:
-        is_rate_limit = failed.kind is ErrorKind.TRANSIENT and failed.can_wait_for_retry_after
-        return Reaction.REPEAT if is_rate_limit else Reaction.FAIL
-    may_hide_cause = failed.has_dead_inner_call and failed.kind is ErrorKind.UNKNOWN
-    if failed.is_caused_by_dead_inner_call or (may_hide_cause and failed.equal_in_a_row >= EQUAL_BUGS):
+    if failed.verdict is AttemptVerdict.NO_EFFECT:
+        return Reaction.REPEAT if failed.can_wait_out_rate_limit and not failed.is_last else Reaction.FAIL
+    is_refused = failed.verdict is AttemptVerdict.REFUSED
+    if is_refused and failed.can_wait_out_lag and not (has_lookup or failed.is_last or failed.is_dead_end):
+        return Reaction.REPEAT
+    if failed.is_dead_end or (is_refused and not failed.is_retry):
         return Reaction.DROP
-    if failed.kind is ErrorKind.REFUSED and not failed.is_retry:
-        return Reaction.DROP
-    if failed.kind is ErrorKind.REFUSED and not failed.is_conflict:
-        return Reaction.LOOK_ONLY if has_lookup else Reaction.LEAVE
-    if failed.kind is ErrorKind.BUG and failed.equal_in_a_row >= EQUAL_BUGS:
+    if failed.is_last:
         return Reaction.LEAVE
+    if is_refused:
+        return Reaction.LOOK_ONLY if has_lookup else Reaction.LEAVE
     return Reaction.GO_ON

@@ -170,6 +170,8 @@ class CompensationTry:
         """The claims and the old state of a call with resources."""
         self._tries: Tries | None = None
         """The final state of the tries, if the call can have several."""
+        self._paused_ms = 0
+        """The time for which the call's deadline has stood still, while its tool waited for an inner undo."""
         self._is_found = False
         self._looks = 0
         self._look_at_ms: int | None = 0
@@ -269,6 +271,9 @@ class CompensationTry:
         inner = await self._services.rollback.inner_calls(outer, known_here, asks_again=asks_again)
         if inner.is_empty and kind_of(self._effect.call_id) == TRANSACTION and self._may_be_forgotten():
             return PersonNeeded("the log has forgotten its calls")
+        if not inner.is_empty and not is_undo(self._run.call_id):
+            heartbeat = await self._calls.ledger(ledgers.heartbeats(self._undone.ref)).read_newest()
+            self._paused_ms = 0 if heartbeat is None else heartbeat.paused_ms
         return inner.refusal
 
     # ---- 4. the call's own effect -----------------------------------------------------------------------------------
@@ -304,7 +309,7 @@ class CompensationTry:
         tool = self._tool
         given_up_ms = call.given_up_ms or 0
         timeout_ms, longest_ms = call.timeouts_ms
-        deadline_ms = min(self._opened_ms(call) + longest_ms, given_up_ms + timeout_ms)
+        deadline_ms = min(self._opened_ms(call) + longest_ms + self._paused_ms, given_up_ms + timeout_ms)
         removal = Removal(
             now_ms=self._calls.now_ms(),
             has_undo=tool.undo is not None,
@@ -314,6 +319,7 @@ class CompensationTry:
             linger_until_ms=min(deadline_ms, given_up_ms) + tool.linger_ms if tool.linger_ms else 0,
             ended_ms=call.heard_ms,
             has_answer=self._effect.answer is not None,
+            settles_after_answer=tool.settles_after_answer and not is_undo(call.call_id),
             had_no_effect=call.had_no_effect or self._own_phase() is Phase.NO_EFFECT,
             is_found=self._is_found,
             look_at_ms=self._look_at_ms,

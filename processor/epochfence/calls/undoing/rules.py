@@ -1,7 +1,8 @@
 """The rules for removing the effect of a given-up call. Nothing here reads a clock or the log.
 
 1. A call that certainly had no effect needs no undo.
-2. If the tool has answered, its effect is there, and one undo removes it.
+2. If the tool has answered, its effect is there, and one undo removes it. But if the author has set `settle`, the
+   effect may follow a late answer, as that of a 202 does. Then the undo runs a last time after `settle`.
 3. Otherwise a request may still land. The undo runs at once, and a last time when no request can land any more.
 4. It runs once in between: when `lookup` finds the effect, or `settle` after the tool has raised.
 5. A tool without an undo needs an operator, unless `lookup` finds nothing at the time of the last undo.
@@ -50,6 +51,7 @@ class Removal:
     other_tries_land_ms: int = 0
     """A request of another try of a finishing call may land until this time."""
     has_answer: bool = False
+    settles_after_answer: bool = False
     had_no_effect: bool = False
     is_found: bool = False
     """Whether `lookup` has found the effect since the first undo."""
@@ -108,14 +110,14 @@ def _is_worth_a_look(removal: Removal) -> bool:
 def due_times(removal: Removal) -> dict[Stage, int]:
     """The stages of the undo, each with its time. 0 means at once, for every process."""
     times = {}
+    quiet_ms = max(removal.deadline_ms, removal.ended_ms or 0) + removal.settle_ms
     if removal.has_answer:
         times[Stage.AT_ONCE] = 0
-        times[Stage.LAST] = removal.other_tries_land_ms
+        times[Stage.LAST] = max(removal.other_tries_land_ms, quiet_ms if removal.settles_after_answer else 0)
     else:
         first_ms = 0
         if removal.ended_ms is None:
             first_ms = removal.linger_until_ms
-        quiet_ms = max(removal.deadline_ms, removal.ended_ms or 0) + removal.settle_ms
         times[Stage.LAST] = max(quiet_ms, removal.other_tries_land_ms, first_ms)
         if removal.has_undo:
             times[Stage.AT_ONCE] = first_ms

@@ -545,11 +545,14 @@ def equal(scope: str, digest: bytes) -> Ledger[EqualCall]:
 class Heartbeat:
     """A sign of life of a running tool. It has no time of its own, because its entry has one."""
 
+    paused_ms: int = 0
+    """The time by which waits for the undos of inner calls have moved the deadline so far."""
+
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
-        return {}
+        return _present(paused_ms=self.paused_ms or None)
 
 
 def heartbeats(call: CallRef) -> Ledger[Heartbeat]:
     """The ledger of a call's heartbeats."""
-    return Ledger(f"heartbeats/{call}", lambda _: Heartbeat())
+    return Ledger(f"heartbeats/{call}", lambda fields: Heartbeat(int(fields.get("paused_ms", 0))))

@@ -1,0 +1,54 @@
+"""Asks a tool's `lookup` for the answer of an attempt that has given none, before the call is given up."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from epochfence.calls.tools import Effect, Tool
+from epochfence.clients.cluster_retries import pauses_s
+from epochfence.clients.function_runner import NoEffect
+from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.tool_errors.table import ErrorKind
+from epochfence.errors import UsageError
+from epochfence.logger import Log
+from epochfence.system.asyncio_compat import timeout_at
+
+log = Log()
+
+_LONGEST_PAUSE_S = 1.0
+
+
+async def poll_lookup(
+    tool: Tool, effect: Effect, *, deadline_s: float, may_show_later: bool, goes_on: Callable[[], bool]
+) -> bytes | None:
+    """Return the answer, or None if none was found. Raises NoEffect if the lookup says that the call was refused.
+
+    An effect that `may_show_later` is looked for during `settle`. A lookup that fails is retried beyond that, unless
+    a retry would fail too. The deadline ends the polling, and so does `goes_on` before each further request.
+    """
+    assert tool.lookup is not None
+    loop = asyncio.get_running_loop()
+    pauses = pauses_s()
+    settled_s = loop.time() + (tool.settle_ms / 1000 if may_show_later else 0)
+    with suppress(TimeoutError):
+        async with timeout_at(deadline_s):
+            while True:
+                is_last = loop.time() >= settled_s
+                try:
+                    answer = await tool.lookup(effect)
+                    if answer is not None or is_last:
+                        return answer
+                except NoEffect:
+                    raise
+                except Exception as error:  # noqa: BLE001 - the user's function
+                    log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__)
+                    if not may_show_later and _is_lasting(error):
+                        return None
+                await asyncio.sleep(min(next(pauses), _LONGEST_PAUSE_S, tool.timeout_ms / 10_000))
+                if not goes_on():
+                    return None
+    return None
+
+
+def _is_lasting(error: Exception) -> bool:
+    return isinstance(error, UsageError) or classify(error).kind is ErrorKind.REFUSED
