@@ -8,7 +8,7 @@ PUBLIC_API = {
     "epochfence": "Fence connect fenced",
     "epochfence.agents": """
         CallIdentity Fence FenceAwayError FencedTool NotDone RepeatedCallWarning ToolChangedError Undo
-        AnswerNotStoredError carry fenced is_refusal this_call
+        AnswerNotStoredError KeyConflictWarning carry fenced is_refusal this_call
     """,
     "epochfence.agents.adapter": """
         CallIdentity ErrorAnswer ListedCall Missed MissedCall ModelCall current_conversation current_model_call

@@ -11,7 +11,12 @@ from epochfence.public import import_when_used
 if TYPE_CHECKING:
     from epochfence.agents.decorator import CallIdentity, FencedTool, Undo, fenced, is_refusal, this_call
     from epochfence.agents.fence import Fence
-    from epochfence.agents.history.model_messages import FenceAwayError, NotDone, RepeatedCallWarning
+    from epochfence.agents.history.model_messages import (
+        FenceAwayError,
+        KeyConflictWarning,
+        NotDone,
+        RepeatedCallWarning,
+    )
     from epochfence.agents.identity.changed_tools import ToolChangedError
     from epochfence.agents.scope.call_sites import carry
     from epochfence.agents.values.answers import AnswerNotStoredError
@@ -19,7 +24,7 @@ else:
     _NAMES = {
         "fence": "Fence",
         "identity.changed_tools": "ToolChangedError",
-        "history.model_messages": "FenceAwayError NotDone RepeatedCallWarning",
+        "history.model_messages": "FenceAwayError KeyConflictWarning NotDone RepeatedCallWarning",
         "scope.call_sites": "carry",
         "decorator": "CallIdentity FencedTool Undo fenced is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
@@ -32,6 +37,7 @@ __all__ = [
     "Fence",
     "FenceAwayError",
     "FencedTool",
+    "KeyConflictWarning",
     "NotDone",
     "RepeatedCallWarning",
     "ToolChangedError",

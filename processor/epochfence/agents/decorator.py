@@ -8,6 +8,7 @@ from typing import Any, TypeVar, overload
 
 from epochfence.agents import framework_tools
 from epochfence.agents.history.recorded_answer import RECORDED, Recorded
+from epochfence.agents.identity.key_option import KeyOption, check_against_parameters, key_function
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, current, this_call
 from epochfence.agents.tool_options import (
     NOT_SAID,
@@ -46,7 +47,7 @@ def fenced(
     *,
     undo: Callable[[Undo], object] | None = ...,
     timeout: float = ...,
-    key: OfArguments | None = ...,
+    key: KeyOption | None = ...,
     no_effect: NoEffectOption = ...,
     idempotent: bool = ...,
     settle: float = ...,
@@ -70,7 +71,7 @@ def fenced(
     *,
     undo: Callable[[Undo], object] | None = NOT_SAID,
     timeout: float = 30,
-    key: OfArguments | None = None,
+    key: KeyOption | None = None,
     no_effect: NoEffectOption = (),
     idempotent: bool = False,
     settle: float = NOT_SAID,
@@ -92,7 +93,8 @@ def fenced(
     - `timeout`, `max_timeout`: seconds until the call is given up, without heartbeats and with them.
     - `settle`: seconds after the deadline in which a request can still land. The undo runs again after them.
       Default: 10.
-    - `key`: makes a key from the arguments. Calls with one key are one call, while the log remembers it.
+    - `key`: a parameter's name, a tuple of names, or a function of the dict of all arguments. Calls with one key are
+      one call, while the log remembers it.
     - `no_effect`: exception classes and predicates, such as `is_refusal`, that say that the tool did nothing.
     - `refused`: a test of the answer that says the same.
     - `idempotent`: the function may start again for the same call, because it sends `this_call().uuid` as its key.
@@ -111,7 +113,7 @@ def fenced(
 
         charges = {}
 
-        @fenced(undo=lambda undo: charges.pop(undo.uuid, None), timeout=5, key=lambda args: args["order"])
+        @fenced(undo=lambda undo: charges.pop(undo.uuid, None), timeout=5, key="order")
         def charge(order: int, cents: int) -> None:
             charges[this_call().uuid] = cents
 
@@ -120,7 +122,8 @@ def fenced(
             charge(4711, 1200)  # the same key, so the tool does not run again
         assert list(charges.values()) == [1200]
     """
-    functions = {"key": key, "resource": resource, "before": before, "refused": refused, "labels": labels}
+    key_of = key_function(key)
+    functions = {"key": key_of, "resource": resource, "before": before, "refused": refused, "labels": labels}
     _refuse_unfit(undo, lookup, functions, name)
     timeout_ms = _ms("timeout", timeout)
     settle_ms = SETTLE_MS if settle is NOT_SAID else _ms("settle", settle)
@@ -140,7 +143,7 @@ def fenced(
             given,
             undo=undo,
             timeout_ms=timeout_ms,
-            key=key,
+            key=key_of,
             no_effect=declared,
             idempotent=idempotent,
             settle_ms=settle_ms,
@@ -259,6 +262,7 @@ def _behind_the_fence(tool: FencedTool) -> Any:
     unknown = [name for name in tool.unlogged if not tool.parameters.takes(name)]
     if unknown:
         raise UsageError(f"unlogged names {min(unknown)!r}, and {function.__name__} has no such parameter")
+    check_against_parameters(tool)
     if inspect.iscoroutinefunction(function):
 
         @wraps(function)

@@ -15,7 +15,7 @@ from epochfence.agents.history.model_messages import (
     given_up,
     no_effect,
 )
-from epochfence.agents.identity.call_identity import identity_of, what_of
+from epochfence.agents.identity.call_identity import identity_of, warn_of_conflict, what_of
 from epochfence.agents.identity.changed_tools import ToolChangedError
 from epochfence.agents.identity.key_text import key_text
 from epochfence.agents.scope import call_sites
@@ -41,6 +41,7 @@ from epochfence.agents.values.serialization import (
 from epochfence.agents.values.stored_errors import rebuilt_error, stored_error, text_for_model
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read
+from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError
 from epochfence.calls.run_state import Phase, Run
 from epochfence.calls.runtime import Started
 from epochfence.calls.transactions import InnerCall
@@ -126,6 +127,7 @@ class FencedCall:
         self._declared_error: BaseException | None = None
         """The error that the caller gets in place of NotDone, because `no_effect` covers it."""
         self._was_awaitable = False
+        self._conflict: KeyConflict | None = None
         self._run: Run | None = None
         self.not_done: NotDone | None = None
         self.is_abandoned = self.has_ended = False
@@ -299,6 +301,7 @@ class FencedCall:
         self._is_waiting_in_home = True
         try:
             self._started = await self._core.steps.wait(calls, started)
+            self._conflict = started.call.conflict
         finally:
             self._is_waiting_in_home = False
             callers[self._key_id] -= 1
@@ -345,7 +348,14 @@ class FencedCall:
             open_calls.add(self._give_up_soon)
         try:
             yield
-        except (BusyError, OuterCallEndedError, _BeforeFailedError, CallRefusedError, TooLargeError) as error:
+        except (
+            BusyError,
+            KeyConflictError,
+            OuterCallEndedError,
+            _BeforeFailedError,
+            CallRefusedError,
+            TooLargeError,
+        ) as error:
             if isinstance(error, CallRefusedError) and error.reason is not Reason.OVERSIZED:
                 raise
             if isinstance(error, _BeforeFailedError) and error.__cause__:
@@ -503,6 +513,7 @@ class FencedCall:
         """The function's value for the caller. Raises the function's declared error, its question, or NotDone."""
         outcome = ended.outcome
         is_own = ended.run is not None
+        self.warn_of_conflict()
         if isinstance(outcome, Committed | Failed):
             said = read(outcome.payload)
         else:
@@ -533,6 +544,11 @@ class FencedCall:
         self.not_done = self.failure(ended, cause)
         raise self.not_done from cause
 
+    def warn_of_conflict(self) -> None:
+        """Warn if the caller gets the outcome of a call with its key and other arguments."""
+        if self._conflict is not None:
+            warn_of_conflict(self.tool.name, self._conflict)
+
     def plain_answer(self, ended: Ended) -> Any:
         """`answer` for the caller of a plain function. If that is a decorated `async def`, its caller will await it."""
         answer = self.answer(ended)
@@ -560,7 +576,8 @@ class FencedCall:
             error = no_effect(tool.name, outcome, self._why_no_effect(read(outcome.payload)))
         else:
             has_started = ended.run is None or ended.run.phase is not Phase.NOT_STARTED
-            has_undo = tool.undo is not None or not has_started
+            shares_uuid = ended.run is not None and ended.run.shares_uuid
+            has_undo = (tool.undo is not None and not shares_uuid) or not has_started
             refusal = self._given.masked(text_for_model(cause)) if cause is not None and is_refusal(cause) else ""
             is_followed = self._conversation is not None
             error = given_up(tool.name, outcome, has_undo=has_undo, is_followed=is_followed, refusal=refusal)
@@ -620,7 +637,7 @@ class FencedCall:
         self.is_abandoned = True
         ended = None
         if self._started is not None:
-            with suppress(BusyError, OuterCallEndedError, _BeforeFailedError):
+            with suppress(BusyError, KeyConflictError, OuterCallEndedError, _BeforeFailedError):
                 calls = self._core.calls
                 ended = await (calls.stop_waiting if self._outlives_its_caller else calls.take_back)(self._started)
         if ended is None or isinstance(ended.outcome, Failed):

@@ -46,6 +46,7 @@ class Identity:
     """
 
     is_key = False
+    refuses_conflicts = False
     step = ""
     """Names the step of the call, for its entry in the conversation."""
 
@@ -59,6 +60,7 @@ class Identity:
         doubt_about: DoubtAbout = lambda _: None,
     ) -> None:
         self.first_id = call_id or call_ids.mint()
+        self.is_minted = not call_id
         self._is_same = is_same
         self._doubt_about = doubt_about
         self._changed_id = changed_id
@@ -121,6 +123,9 @@ class Key(Identity):
     `run_id` gives the call_id of each run, if it is not `again_id`. `earlier`: the key's call_ids under earlier
     versions of its tool. `legacy`: its call_ids in the formats of earlier releases. Today such an id may belong to
     another key, so it counts only if `is_legacy` says that such a release has opened it.
+
+    `differences` names the parameters in which a stored call differs from this one. With `refuses_conflicts`, such a
+    call's outcome is not this request's: see `key_conflicts`.
     """
 
     is_key = True
@@ -134,7 +139,11 @@ class Key(Identity):
         step: str = "",
         legacy: Iterable[str] = (),
         is_legacy: Callable[[ToolCall], bool] = lambda _: False,
+        differences: Callable[[ToolCall], list[str]] = lambda _: [],
+        refuses_conflicts: bool = False,
     ) -> None:
+        self.differences = differences
+        self.refuses_conflicts = refuses_conflicts
         self._legacy = list(legacy)
         self._is_legacy = is_legacy
         super().__init__(call_id, earlier=[*earlier, *self._legacy])

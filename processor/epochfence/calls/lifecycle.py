@@ -10,7 +10,7 @@ from contextlib import aclosing, nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
-from epochfence.calls import repetition_rules
+from epochfence.calls import repetition_rules, used_keys
 from epochfence.calls.call_log import Opened, Standing, is_absent, is_over, kind_of, known, ref_of
 from epochfence.calls.conversations import has_later_effect
 from epochfence.calls.earlier_call_wait import Waiting
@@ -20,6 +20,7 @@ from epochfence.calls.finishing.rules import may_run_anew
 from epochfence.calls.finishing.tries_ledger import START_DELAY_MS, stored_ending
 from epochfence.calls.identity import Identity, raise_newest_run
 from epochfence.calls.inner_calls import pausing_deadlines
+from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_conflict
 from epochfence.calls.opening_event import opening_event
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import TAKEN_BACK, NextStep, Outcome, RunEnd
@@ -40,6 +41,7 @@ from epochfence.clients.outcomes import (
     KeptAnswer,
     Permit,
 )
+from epochfence.clients.planner_call import CallRun
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
@@ -73,6 +75,8 @@ class Call:
         """The open call that this request follows."""
         self.is_waiting = False
         """Whether the request waits for other calls. It may be cancelled then, because it has opened nothing."""
+        self.conflict: KeyConflict | None = None
+        """Set if the present run has this request's key and other arguments."""
         self.is_cancelled = False
         self.is_to_be_given_up = False
         self._services = services
@@ -100,13 +104,15 @@ class Call:
     async def run(self) -> Ended:
         """Return the end of the call.
 
-        Raises BusyError, OuterCallEndedError, the error of `before`, the planner's errors, and ClusterError if the log
-        does not answer.
+        Raises BusyError, OuterCallEndedError, KeyConflictError, the error of `before`, the planner's errors, and
+        ClusterError if the log does not answer.
         """
         for _ in range(_MOST_RUNS):
             try:
                 # 1. Wait for the earlier calls in the way. Then open the run, or find that the log has it.
                 opened = await self._open_run()
+                if self._identity.is_key and opened.free is None:
+                    opened = await self._meet_earlier_call(opened)
 
                 # 2. With the right to start, store the prerequisites and start the tool. Otherwise join the run.
                 tries = self._start_tool(opened) if opened.free is not None else await self._join(opened.state)
@@ -133,6 +139,8 @@ class Call:
 
     def is_for_call_of(self, other: "Call") -> bool:
         """Whether this request and `other` are known to be for one call. A step's call has no id before it opens."""
+        if other.conflict is not None and other._identity.refuses_conflicts:
+            return False
         if self._identity.step and not self._identity.is_key:
             return self.call_id is not None and self.call_id == other.call_id
         return self._identity.first_id == other._identity.first_id
@@ -159,6 +167,7 @@ class Call:
         """
         identity = self._identity
         is_first = self._number == 0
+        self.conflict = None
         free = None
         while True:
             async with identity.choosing() if is_first else nullcontext():
@@ -190,8 +199,19 @@ class Call:
         if self.request.last_arguments is not None:
             self.request.arguments = await self.request.last_arguments()
         call_run = self._services.call_run(self._watch(call_id))
-        self._prerequisites.send_entries(call_id)
+        if not self._identity.refuses_conflicts:
+            self._prerequisites.send_entries(call_id)
         event = opening_event(self._calls, self.request, self._identity, self._number, self._lineage)
+        opened = await self._ask_to_open(call_run, event, free)
+        if opened.sent is None and isinstance(opened.state, Permit) and not self._identity.is_key:
+            # An equal request has opened the call with its own random key, and may have left the right unused.
+            first = await self._calls.tool_call(call_id, opened.state.incarnation)
+            if (first.tool, first.arguments) == (event.tool, event.arguments):
+                again = opening_event(self._calls, self.request, self._identity, self._number, self._lineage)
+                return await self._ask_to_open(call_run, replace(again, idempotency_key=first.idempotency_key), free)
+        return opened
+
+    async def _ask_to_open(self, call_run: CallRun, event: ToolCall, free: list[Free]) -> _OpenedRun:
         loop = asyncio.get_running_loop()
         sent_s = loop.time()
         try:
@@ -204,6 +224,27 @@ class Call:
             return _OpenedRun(state, event)
         is_delayed = not state.opened_here or (loop.time() - sent_s) * 1000 > START_DELAY_MS
         return _OpenedRun(state, event, free, is_delayed)
+
+    async def _meet_earlier_call(self, opened: _OpenedRun) -> _OpenedRun:
+        """Compare the arguments with those of the call that has this key. Raises KeyConflictError."""
+        if opened.sent is None:
+            self.conflict = await find_conflict(self._calls, self._identity, opened.state)
+        if not self._identity.refuses_conflicts:
+            return opened
+        if self.conflict is None:
+            await self._prerequisites.enter_repetition(opened.state.call_id)
+            return opened
+        self._leave_run()
+        if self.is_cancelled:
+            raise asyncio.CancelledError
+        state = await self._wait_for_state(opened.state.call_id, _has_no_undo_to_come)
+        _, undo = await self._calls.with_undo(state)
+        last = state if undo is None else await self._wait_for_state(undo.call_id, _has_no_undo_to_come)
+        if state is None or not is_absent(last):
+            self.conflict.report(self.request.tool.name)
+            raise KeyConflictError(self.conflict)
+        self.conflict = None
+        return _OpenedRun(state)
 
     async def _is_ours(self, state: Standing) -> bool:
         """Whether the call that has the chosen id is the call of this request."""
@@ -287,6 +328,8 @@ class Call:
             self._note_success(state)
         assert not isinstance(state, Permit), "an open run is waited for"
         self._leave_run()
+        if tries is not None and self._prerequisites.has_business_key and isinstance(state, Failed):
+            await used_keys.record_no_effect(self._calls, ref_of(state))
         state = await self._wait_until_outer_may_write(state)
         is_finished = isinstance(tries, RetryLoop)
         if is_finished:

@@ -1,5 +1,7 @@
 """The ToolCall that opens a run of a fenced call, with the labels that tie it to its conversation and key."""
 
+import os
+
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.identity import Identity
 from epochfence.calls.request import Request
@@ -11,6 +13,8 @@ from epochfence.protocol.conventions.ledgers import as_label
 from epochfence.protocol.conventions.relations import CLAIMS, CONVERSATION, FINISH, KEY, KEY_RUN, LINEAGE, OUTER
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
+
+_RANDOM_BYTES = 7
 
 
 def opening_event(
@@ -24,8 +28,7 @@ def opening_event(
         call_id=call_id,
         tool=tool.name,
         arguments=request.arguments,
-        # Without the incarnation, the key stays the same after the log has forgotten the call.
-        idempotency_key=call_id if identity.is_key else "",
+        idempotency_key=_idempotency_key(call_id, identity),
         timeout_ms=tool.timeout_in_log_ms,
         policy=Policy.COMPENSATE,
         orphans=Orphans.COMPENSATE,
@@ -35,6 +38,19 @@ def opening_event(
         occurred_at_ms=calls.connection.now_ms(),
         labels=_labels(request, identity, number, lineage),
     )
+
+
+def _idempotency_key(call_id: str, identity: Identity) -> str:
+    """A key keeps its idempotency key after the log has forgotten it, because backends deduplicate by it.
+
+    Other ids come again for other calls, and in another log also with the same incarnation. So they get a random number
+    in its place. It is in the event, where the replicas of every release read it.
+    """
+    if identity.is_key:
+        return call_id
+    if identity.is_minted:
+        return ""
+    return f"{call_id}@{int.from_bytes(os.urandom(_RANDOM_BYTES))}"
 
 
 def _labels(request: Request, identity: Identity, number: int, lineage: Lineage | None) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 1. Its entries in its conversation and in its outer call. They travel with the ToolCall. A rollback and the undo of the
    outer call find the call by them. During an upgrade, a finishing call also bars the older replicas.
+   A keyed call records that its key is used.
 2. Its claims on its resources.
 3. The old state, in its `start` ledger.
 
@@ -13,6 +14,8 @@ import json
 from collections.abc import Awaitable
 from typing import Any
 
+from epochfence.calls import used_keys
+from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.earlier_call_wait import Waiting
 from epochfence.calls.finishing.duplicate_calls import target_digest
 from epochfence.calls.identity import Identity, newest_run
@@ -100,8 +103,24 @@ class Prerequisites:
             self._entries = self._services.spawn(self._write_entries(call_id))
         self._has_sent_entries = True
 
+    async def enter_repetition(self, call_id: str) -> None:
+        """Write the entries of a request that has held them back until it knew the call with its key."""
+        if not self._has_sent_entries:
+            self.send_entries(call_id)
+            await self._may_take_over(call_id)
+
+    @property
+    def has_business_key(self) -> bool:
+        """Whether the call has a key of its author. A transaction's name is a key too, but it sends no request."""
+        return self._identity.is_key and kind_of(self._identity.first_id) != TRANSACTION
+
+    async def _record_key_use(self, run: Run) -> None:
+        if self.has_business_key and run.shares_uuid is None:
+            run.shares_uuid = await used_keys.record_start(self._calls, CallRef(run.call_id, run.incarnation))
+
     async def may_try_again(self, run: Run) -> bool:
         """Whether the request may begin a further try. A rollback, or a later call in the way, forbids it."""
+        await self._record_key_use(run)  # the opener may have died before it could
         # A rollback closes this ledger when it begins, and cancels the call only after the undos of later calls.
         is_in_rollback = await self._calls.ledger(ledgers.inner(str(run.lineage))).is_closed()
         return not is_in_rollback and await self._may_take_over(run.call_id)
@@ -228,7 +247,9 @@ class Prerequisites:
 
     async def _write_start(self, run: Run, free: list[Free]) -> StartEntry | None:
         """Wait for the entries, claim the resources, and store the old state. None if any of these is refused."""
-        if not await (self._entries or self._write_entries(run.call_id)):
+        entries = self._entries or self._services.spawn(self._write_entries(run.call_id))
+        await self._record_key_use(run)
+        if not await entries:
             return None
         if self._needs_bar() and not await bar_older_replicas(self._calls, CallRef(run.call_id, run.incarnation)):
             return None

@@ -88,6 +88,8 @@ class Run:
         """Whether an earlier run of the call had inner calls of its own, which were undone."""
         self.has_unlogged = False
         """Whether this call or an inner one has a value that must stay out of the log."""
+        self.shares_uuid: bool | None = None
+        """For a keyed call, once it is known: whether an expired call with its UUID may have an effect."""
         self.incarnation = -1
         self.lineage = Lineage(call_id, -1)
         self.resources: frozenset[str] = frozenset()

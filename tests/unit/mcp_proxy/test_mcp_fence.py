@@ -13,6 +13,7 @@ import pytest
 
 from epochfence.clients import FileJournal, Permit, Planner
 from epochfence.mcp_proxy.fence import proxy_fence as module
+from epochfence.mcp_proxy.fence.account_keys import differing_arguments
 from epochfence.mcp_proxy.fence.owed_calls import owed_in
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 from epochfence.mcp_proxy.state_directory import DaemonFiles
@@ -354,6 +355,23 @@ async def test_a_second_call_with_a_key_is_not_told_that_nothing_was_done(world,
         said = await Client(fence, world.server()).call("put", key="k", value="again")
         assert "An earlier call with the same key may still be running." in said
         assert (await putting, world.store) == ("done", {"k": "v"})
+
+
+@pytest.mark.parametrize("in_doubt", ["undo", "finish"])
+@scene
+async def test_an_equal_key_with_other_arguments_is_refused_without_the_earlier_values(world, in_doubt):
+    async with world.held(DELETE + f'key = "$.arguments.key"\nin_doubt = "{in_doubt}"') as fence:
+        client = Client(fence, world.server())
+        assert await client.call("put", key="k", value="alpha") == "done"
+        told = await client.call("put", key="k", value="beta")
+        assert ("did not run" in told, "differ: value." in told, "alpha" in told) == (True, True, False)
+        assert (await client.call("put", key="k", value="alpha"), world.store) == ("done", {"k": "alpha"})
+
+
+def test_a_default_or_a_changed_tool_is_no_conflict_of_a_key():
+    schema = {"properties": {"to": {}, "copies": {"default": 1}, "new": {}, "cc": {}}, "required": ["to", "new"]}
+    assert differing_arguments({"to": "a", "copies": 1, "new": 1}, {"to": "a", "old": 1}, schema) == []
+    assert differing_arguments({"to": "b", "copies": 2}, {"to": "a", "cc": "c"}, schema) == ["cc", "copies", "to"]
 
 
 @pytest.mark.parametrize("key", ["\ud800", float("inf")], ids=["half a pair", "infinite"])

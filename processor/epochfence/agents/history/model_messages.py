@@ -49,6 +49,10 @@ class RepeatedCallWarning(UserWarning):
     """A step has made an equal call a second time. It got the first call's answer, and the tool did not run."""
 
 
+class KeyConflictWarning(UserWarning):
+    """A call has the key of an earlier call, and other arguments. It got that call's outcome, and did not run."""
+
+
 class NotDone(PortableError):  # noqa: N818 - the end of a call, not a fault of the program
     """The tool has given no answer for this caller. `str()` is the text for the model.
 

@@ -5,7 +5,7 @@ import warnings
 from contextlib import suppress
 from typing import Any
 
-from epochfence.agents.history.model_messages import RepeatedCallWarning
+from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import Comparison
 from epochfence.agents.identity.key_text import earlier_key_texts, key_text
 from epochfence.agents.identity.method_objects import is_by_texts, texts_of
@@ -16,6 +16,7 @@ from epochfence.agents.values.arguments import Given, Values
 from epochfence.agents.values.stored_arguments import OBJECT
 from epochfence.calls import Identity, Key
 from epochfence.calls.identity import InStep
+from epochfence.calls.key_conflicts import KeyConflict
 from epochfence.clients import call_ids
 from epochfence.compat.agents.legacy_identities import is_older_than_0_4_0, legacy_key_texts
 from epochfence.errors import UsageError
@@ -118,7 +119,22 @@ def _by_key(
             slots = site.step.slots(fence)
             slots.keyed_calls += 1
             step = slots.name
-    return Key(ids[0], earlier=ids[1:], step=step, legacy=legacy_ids, is_legacy=is_older_than_0_4_0)
+    return Key(
+        ids[0],
+        earlier=ids[1:],
+        step=step,
+        legacy=legacy_ids,
+        is_legacy=is_older_than_0_4_0,
+        differences=Comparison(given, earlier_names, fence.lacks_tool).differing_parameters,
+        refuses_conflicts=call is not None,
+    )
+
+
+def warn_of_conflict(tool: str, conflict: KeyConflict) -> None:
+    """Tell a program that it gets the outcome of a call with other arguments."""
+    conflict.report(tool)
+    text = f"{tool}: {conflict} It gets the outcome of that call ({conflict.call_id})"
+    warnings.warn(text, KeyConflictWarning, stacklevel=_level_of_caller())
 
 
 def ids_of_key(given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None) -> list[str]:
@@ -134,11 +150,8 @@ def _ids_by_format(
     given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None
 ) -> tuple[list[str], list[str]]:
     """The ids of a key in today's format, and those that only releases before 0.4.0 gave it."""
-    tool = given.tool
     hidden = given.hidden_texts
     keys = _keys(given, key_of, call)
-    if not keys:
-        raise NoKeyError(f"{tool.name}: its key= cannot make a key from these arguments")
     ids = []
     legacy_ids = []
     for name in (given.name, *earlier_names):
@@ -151,18 +164,28 @@ def _ids_by_format(
 
 
 def _keys(given: Given, key_of: OfArguments, call: ModelCall | None) -> list[Any]:
-    """Today's key, and then those that released versions made, which gave the function other arguments."""
+    """Today's key, and then those that released versions made, which gave the function other arguments.
+
+    Raises NoKeyError if there is none.
+    """
     views: list[dict[str, Any]] = [given.values]
     if given.tool.parameters.keywords is not None:
         views.append(Values(given.tool.with_defaults(given.arguments), given.owner))
     if call is not None and call.arguments is not None:
         views.append(dict(call.arguments))
     keys = []
+    cause = None
     for values in views:
-        with suppress(Exception):  # a model's arguments may break the user's function
+        try:
             key = key_of(values)
-            if key is not None and not (isinstance(key, str) and not key):
-                keys.append(key)
+        except Exception as error:  # noqa: BLE001 - a model's arguments may break the user's function
+            cause = cause or error
+            continue
+        if key is not None and not (isinstance(key, str) and not key):
+            keys.append(key)
+    if not keys:
+        why = "it gave None or an empty text" if cause is None else f"it raised {type(cause).__name__}"
+        raise NoKeyError(f"{given.tool.name}: its key= cannot make a key from these arguments: {why}") from cause
     return keys
 
 

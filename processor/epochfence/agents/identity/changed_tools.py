@@ -8,6 +8,8 @@
    that has changed. Nor is a value that today's annotation makes of the stored one, as a new validator does.
    Nor are the same values under other names.
 5. Any other difference leaves a doubt, and the call is refused.
+
+Calls with one key are always one call. Their arguments conflict only on the evidence of rules 2 and 3.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -24,6 +26,7 @@ from epochfence.agents.values.differences import Difference, differences
 from epochfence.agents.values.serialization import BYTES, classes_by_place
 from epochfence.agents.values.stored_arguments import ASKED, OBJECT, UNLOGGED, StoredArguments
 from epochfence.agents.values.type_tags import has_enum
+from epochfence.calls.key_conflicts import differing_keys
 from epochfence.compat.agents.legacy_identities import is_equal_in_0_2_0
 from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall
@@ -83,6 +86,16 @@ class Comparison:
             return UsageError(said)
         return ToolChangedError(said, call.call_id)
 
+    def differing_parameters(self, call: ToolCall) -> list[str]:
+        """The parameters in which a call with the same key has certainly got other values."""
+        given = self._under(call.tool)
+        theirs = StoredArguments.of(call.arguments)
+        likeness = likeness_of(given, call)
+        is_code_same = theirs.signature == given.stored.signature
+        if likeness is not Likeness.OTHER and not (is_code_same and likeness is Likeness.TOOL_CHANGED):
+            return []
+        return sorted(_differing_names(given, theirs, is_code_same))
+
     def _likeness(self, call: ToolCall) -> Likeness:
         if call.tool == self._given.name or call.tool in self._earlier_names:
             return likeness_of(self._under(call.tool), call)
@@ -94,6 +107,22 @@ class Comparison:
         if name not in self._by_name:
             self._by_name[name] = self._given.under_name(name)
         return self._by_name[name]
+
+
+def _differing_names(given: Given, theirs: StoredArguments, is_code_same: bool) -> Iterator[str]:
+    ours = given.stored
+    for name in ours.given.keys() | theirs.given.keys():
+        found = _of_parameter(given, theirs, name, is_code_same)
+        if Difference.OTHER_VALUE not in found and not (is_code_same and found - _KEEP_THE_MEANING):
+            continue
+        our_form, their_form = ours.forms.get(name), theirs.forms.get(name)
+        if name == given.tool.parameters.keywords:
+            yield from differing_keys(our_form or {}, their_form or {})
+        elif {type(our_form), type(their_form)} != {int, str} or str(our_form) != str(their_form):  # as in a key
+            yield name
+    digests = {ours.digests.get(UNLOGGED), theirs.digests.get(UNLOGGED)}
+    if is_code_same and len(digests - {None}) > 1:
+        yield " or ".join(given.hidden_names)  # they have one digest
 
 
 def _may_be_renamed(given: Given, call: ToolCall) -> bool:
@@ -153,22 +182,24 @@ def _of_secrets(ours: StoredArguments, theirs: StoredArguments, is_code_same: bo
 
 
 def _of_values(given: Given, theirs: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
+    for name in given.stored.given.keys() | theirs.given.keys():
+        yield from _of_parameter(given, theirs, name, is_code_same)
+
+
+def _of_parameter(given: Given, theirs: StoredArguments, name: str, is_code_same: bool) -> set[Difference]:
     ours = given.stored
-    their_forms = theirs.forms
     defaults = given.tool.defaults
-    for name in ours.given.keys() | theirs.given.keys():
-        is_our_default = name in defaults and (name not in ours.given or json_of(defaults[name]) == ours.given[name])
-        if name not in theirs.given and is_our_default:
-            continue
-        if name not in their_forms or name not in ours.forms:
-            yield Difference.OTHER_VALUE if is_code_same else Difference.ADDED
-            continue
-        found = _of_value(given, theirs, name, is_code_same)
-        if Difference.OTHER_VALUE in found and _is_converted(given, their_forms[name], name):
-            found = {Difference.OTHER_FORM}
-        if Difference.OTHER_VALUE in found and name not in ours.given and not is_code_same:
-            found = {Difference.OTHER_DEFAULT}  # a framework may have given the earlier default
-        yield from found
+    is_our_default = name in defaults and (name not in ours.given or json_of(defaults[name]) == ours.given[name])
+    if name not in theirs.given and is_our_default:
+        return set()
+    if name not in theirs.forms or name not in ours.forms:
+        return {Difference.OTHER_VALUE if is_code_same else Difference.ADDED}
+    found = _of_value(given, theirs, name, is_code_same)
+    if Difference.OTHER_VALUE in found and _is_converted(given, theirs.forms[name], name):
+        return {Difference.OTHER_FORM}
+    if Difference.OTHER_VALUE in found and name not in ours.given and not is_code_same:
+        return {Difference.OTHER_DEFAULT}  # a framework may have given the earlier default
+    return found
 
 
 def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bool) -> set[Difference]:

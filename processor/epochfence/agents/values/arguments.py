@@ -243,6 +243,11 @@ class Given:
         return logged
 
     @property
+    def hidden_names(self) -> list[str]:
+        """The parameters whose values the log has only as a digest."""
+        return sorted(name for name in self._hidden if self.asked is None or name in self.asked)
+
+    @property
     def hidden_texts(self) -> tuple[str, ...]:
         """Texts of values that must not reach the log, also not within a key."""
         texts = (str(form) for forms in self._hidden.values() for form in forms if isinstance(form, str | int))

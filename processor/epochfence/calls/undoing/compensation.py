@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
+from epochfence.calls import used_keys
 from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, kind_of
 from epochfence.calls.finishing.opened_call import OpenedCall, pause_ms
 from epochfence.calls.finishing.reconciler import Reconciler
@@ -291,6 +292,8 @@ class CompensationTry:
             if step.action is UndoAction.ASK_A_PERSON:
                 raise PersonNeeded(Why.NO_UNDO.value)
             await self._refuse_after_equal_call()
+            if step.action is UndoAction.RUN:
+                await self._refuse_after_expired_call()
             if step.action is UndoAction.WAIT:
                 await self._recovery.pause(self._run, step.until_ms, step.last_ms)
             elif step.action is UndoAction.LOOK:
@@ -348,6 +351,12 @@ class CompensationTry:
     def _follows_late_result(self) -> bool:
         """Whether a late Result has caused this compensation. Only such a Result gives a compensation a second key."""
         return not self._run.idempotency_key.endswith(":compensate")
+
+    async def _refuse_after_expired_call(self) -> None:
+        """Raise PersonNeeded if the undo could remove the effect of an expired call with the same key."""
+        has_keyed_undo = KEY in self._undone.labels and self._tool.undo is not None
+        if has_keyed_undo and await used_keys.has_earlier_effect(self._calls, self._undone.ref):
+            raise PersonNeeded(used_keys.WHY_NOT_UNDONE)
 
     async def _refuse_after_equal_call(self) -> None:
         """Raise PersonNeeded if the undo of a late answer could remove the effect of an equal call made since."""

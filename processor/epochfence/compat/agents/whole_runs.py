@@ -206,6 +206,7 @@ class Execution:
     def answer(self, ended: Ended) -> Any:
         """The framework's answer. Raises the tool's question, or NotDone."""
         assert self._call is not None
+        self._call.warn_of_conflict()
         if isinstance(ended.outcome, Committed | Failed):
             said = read(ended.outcome.payload)
         else:

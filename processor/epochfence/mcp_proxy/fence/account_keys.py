@@ -15,11 +15,14 @@ from typing import Any
 from epochfence.calls import Key
 from epochfence.calls.call_log import CallLog, Standing, read
 from epochfence.calls.identity import newest_run, standing_run
+from epochfence.calls.key_conflicts import differing_keys
 from epochfence.clients import Cancelled, call_ids
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.undo_plan import Values
 from epochfence.mcp_proxy.transport.session import Session
+from epochfence.mcp_proxy.transport.tool_hints import Schema, properties_of
+from epochfence.protocol.events import ToolCall
 
 _ACCOUNTS = 16
 """The number of a key's newest accounts that are looked at."""
@@ -38,6 +41,7 @@ class AccountKey(Key):
     - `body`: the call's arguments in the log.
     - `read_body` reads the arguments of another call from their bytes in the log.
     - `is_in_use` says whether a client of an account is still connected with a token that works.
+    - `schema`: that of the tool's arguments. It is empty if the client has not listed the tools.
     """
 
     def __init__(
@@ -49,6 +53,7 @@ class AccountKey(Key):
         body: Values,
         read_body: Callable[[bytes | None], Values],
         is_in_use: Callable[[str], Awaitable[bool]],
+        schema: Schema,
     ) -> None:
         self._tool = tool
         self._key = key
@@ -59,7 +64,13 @@ class AccountKey(Key):
         self._account_name = session.account.name
         self._entry = {"account": session.account.name, "lasting": session.account.lasting, "by": server.account}
         self._has_chosen = False
-        super().__init__(self.run_id(0))
+        self._schema = schema
+        super().__init__(self.run_id(0), differences=self._differing_parameters, refuses_conflicts=True)
+
+    def _differing_parameters(self, call: ToolCall) -> list[str]:
+        return differing_arguments(
+            self._body["arguments"], self._read_body(call.arguments).get("arguments", {}), self._schema
+        )
 
     def _call_id(self, account: str, number: int) -> str:
         """The call_id of a run of this key in an account. An empty `account` gives that of version 0.2.0."""
@@ -126,6 +137,15 @@ class AccountKey(Key):
         theirs = read(await _arguments_of(calls, state)).get("environment", account.environment)
         if self._entry["by"] is None and not account.owns(theirs):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
+
+
+def differing_arguments(ours: Values, theirs: Values, schema: Schema) -> list[str]:
+    """The parameters with other values. A default counts as given, and a change of the server's tool does not count."""
+    listed = properties_of(schema)
+    defaults = {name: parameter.get("default") for name, parameter in listed.items()}
+    added = {name for name in listed if name in (schema.get("required") or ()) and name not in theirs}
+    removed = theirs.keys() - ours.keys() - listed.keys() if listed else set()
+    return [name for name in differing_keys(defaults | ours, defaults | theirs) if name not in added | removed]
 
 
 async def _arguments_of(calls: CallLog, state: Standing) -> bytes | None:

@@ -23,6 +23,7 @@ from epochfence.mcp_proxy.fence.undo_plan import Values, values_of_request
 from epochfence.mcp_proxy.fence.undo_tool_calls import Undoer
 from epochfence.mcp_proxy.json_paths import MISSING, fill
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.tasks import RunningTasks, first_of
 from epochfence.wire.jsonl import canonical_json
 
@@ -71,7 +72,7 @@ class CallOpener:
         """The name of an account -> its session that has used a key last."""
 
     async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
-        """Run a call in the core, and return its outcome. Raises PerhapsRepeatedError, and the errors of the log."""
+        """Run a call in the core, and return its outcome. Raises PerhapsRepeatedError and the core's errors."""
         account = call.session.account
         body = values_of_request(call.tool, call.secrets.arguments, call.meta)
         body |= {"by": self._daemon, "request": next(self._request_names)}
@@ -86,7 +87,10 @@ class CallOpener:
             return await self._run_as(call.identity, call, tool, body)
         self._last_session_with_key[account.name] = call.session
         is_in_use = partial(self._is_in_use, server)
-        identity = AccountKey(server, tool.name, canonical_json(key), call.session, body, self._bodies.whole, is_in_use)
+        schema = call.session.tools.get(call.name, ListedTool(call.name)).takes
+        identity = AccountKey(
+            server, tool.name, canonical_json(key), call.session, body, self._bodies.whole, is_in_use, schema
+        )
         ended = await self._run_as(identity, call, tool, body)
         if isinstance(ended.outcome, Committed) and ended.run is None:
             await self._bodies.note_call(ended.outcome.call_id, *call.bodies)  # a repetition has its own arguments

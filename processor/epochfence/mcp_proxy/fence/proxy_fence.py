@@ -8,6 +8,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from epochfence.calls import Calls, Ended
+from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.calls.open_calls import UnfinishedCall, as_target
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
@@ -358,6 +359,8 @@ class ProxyFence(SessionFence):
             else:
                 self._note_write(call)
                 call.tell(call.reply_for(await self._run_in_core(call), self._read_body))
+        except KeyConflictError as error:
+            call.tell(f"{call.name} was not started: {error}")
         except PerhapsRepeatedError as error:
             call.tell(model_messages.perhaps_another_account(call.name, str(error)))
         except Exception as error:  # noqa: BLE001 - such as a full disk

@@ -12,6 +12,7 @@ and it skips an entry that has none of the ledger's types.
 | `start` | the claims of a call and its `before`. The undo closes the ledger |
 | `resource` | the calls and undos that have claimed a resource |
 | `key` | the newest run of a key that was free again |
+| `key_use` | the oldest call with a key's id that may have an effect |
 | `equal` | the calls that came after the undo of an equal call |
 | `heartbeats` | the heartbeats of a call |
 | `undos` | the turns to run the undo of a call |
@@ -523,6 +524,26 @@ class NewestRun:
 def key(first_id: str) -> Ledger[NewestRun]:
     """The ledger of a key, by the call_id of its first run."""
     return Ledger(KEY_PREFIX + first_id, lambda fields: NewestRun(int(fields["run"])))
+
+
+@dataclass(frozen=True, slots=True)
+class KeyUse:
+    """The incarnation of the oldest call with this id that may have an effect. None if no call has one."""
+
+    incarnation: int | None
+
+    def is_other_than(self, call: CallRef) -> bool:
+        """Whether another call than this one may have an effect."""
+        return self.incarnation not in (None, call.incarnation)
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        return {"incarnation": self.incarnation}
+
+
+def key_use(call_id: str) -> Ledger[KeyUse]:
+    """The ledger of one run of a key. By its prefix an archive keeps its newest entry."""
+    return Ledger(f"{KEY_PREFIX}~used/{call_id}", lambda fields: KeyUse(fields["incarnation"]))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,59 @@
+"""The option `key`: the name of a parameter, a tuple of names, or a function of all arguments."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from epochfence.agents.tool_options import FencedTool, OfArguments
+from epochfence.errors import UsageError
+from epochfence.system.annotations import signature_of
+
+KeyOption = str | tuple[str, ...] | OfArguments
+
+
+@dataclass(frozen=True)
+class NamedKey:
+    """The function for `key="order"` or `key=("order", "item")`. It gives one value, or a tuple."""
+
+    names: tuple[str, ...]
+    is_tuple: bool
+
+    def __call__(self, arguments: dict[str, Any]) -> Any:
+        """The key of a call."""
+        values = tuple(arguments[name] for name in self.names)
+        return values if self.is_tuple else values[0]
+
+
+def key_function(option: KeyOption | None) -> OfArguments | None:
+    """The option as a function. Raises UsageError."""
+    if option is None or callable(option):
+        return option
+    names = option if isinstance(option, tuple) else (option,)
+    if not names or not all(isinstance(name, str) and name for name in names):
+        raise UsageError(f"key is {option!r:.60}: it must be a parameter's name, a tuple of names, or a function")
+    return NamedKey(names, is_tuple=isinstance(option, tuple))
+
+
+def check_against_parameters(tool: FencedTool) -> None:
+    """Raise UsageError if `key` names no parameter. Warn of a function that seems to expect a single argument."""
+    if isinstance(tool.key, NamedKey):
+        for name in tool.key.names:
+            if not tool.parameters.takes(name):
+                known = ", ".join(tool.signature.parameters)
+                raise UsageError(f"key names {name!r}, and {tool.name} has no such parameter. It has: {known}")
+    for option, function in (("key", tool.key), ("resource", tool.resource)):
+        name = _first_parameter(function)
+        parameter = tool.signature.parameters.get(name)
+        if parameter is not None and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            meant = f'"{name}"' if option == "key" else f'lambda args: args["{name}"]'
+            tool.warn_once(
+                f"the function in {option}= gets a dict of all arguments, not the tool's parameter {name}",
+                what_to_do=f"write {option}={meant}. If you mean the dict, rename the function's parameter",
+            )
+
+
+def _first_parameter(function: OfArguments | None) -> str:
+    if function is not None and not isinstance(function, NamedKey):
+        with suppress(ValueError):  # some functions in C have no signature
+            return next(iter(signature_of(function).parameters), "")
+    return ""

@@ -1,0 +1,63 @@
+"""A request *conflicts* with a call that has its key and other arguments. While that call stands, no tool runs for it.
+
+A program still gets that call's outcome, with a warning. A model does not, because the call may be another user's. Its
+request enters no conversation and takes no hold. It only waits to see whether the key becomes free.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from epochfence.calls.call_log import CallLog, Standing, is_absent
+from epochfence.calls.identity import Identity, Key
+from epochfence.clients.outcomes import Cancelled
+from epochfence.errors import EpochfenceError, LogError
+from epochfence.logger import Log
+
+log = Log()
+
+
+class KeyConflict(NamedTuple):
+    """The earlier call, and the names of the parameters that differ. `str()` has no value of either call."""
+
+    call_id: str
+    names: list[str]
+
+    def __str__(self) -> str:
+        facts = "this call did not run, because an earlier call has the same key and other arguments"
+        return f"{facts}. The parameters that differ: {', '.join(self.names)}."
+
+    def report(self, tool: str) -> None:
+        """Write the conflict to the program's log."""
+        log.warning(
+            "a call did not run, because an earlier call has the same key and other arguments",
+            tool=tool,
+            call_id=self.call_id,
+            parameters=", ".join(self.names),
+            what_to_do="if both calls are wanted, add these parameters to the key",
+        )
+
+
+class KeyConflictError(EpochfenceError):
+    """A request that refuses conflicts has met one. No tool has started. The message is for a model."""
+
+    def __init__(self, conflict: KeyConflict) -> None:
+        super().__init__(
+            f"{conflict} Do not change the key to get around this: tell the user, and let the user decide."
+        )
+
+
+async def find_conflict(calls: CallLog, identity: Identity, state: Standing) -> KeyConflict | None:
+    """Compare a request with the call that has its id."""
+    if not isinstance(identity, Key) or isinstance(state, Cancelled) or is_absent(state):
+        return None
+    try:
+        names = identity.differences(await calls.tool_call(state.call_id, state.incarnation))
+    except LogError:
+        log.warning("the arguments of the call with this key cannot be read, or compared", call_id=state.call_id)
+        return None
+    return KeyConflict(state.call_id, names) if names else None
+
+
+def differing_keys(ours: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:
+    """The names with other values in two JSON objects. A missing value equals null."""
+    return sorted(name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name))
