@@ -32,13 +32,14 @@ from epochfence.agents.values.answers import (
     stored_answer,
 )
 from epochfence.agents.values.arguments import Given
+from epochfence.agents.values.error_masking import is_client
 from epochfence.agents.values.serialization import (
     StoredValue,
     ValueChangedError,
     json_form,
     lacks_parts,
 )
-from epochfence.agents.values.stored_errors import rebuilt_error, stored_error, text_for_model
+from epochfence.agents.values.stored_errors import rebuilt_error, refusal_text, stored_error, text_for_model
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError
@@ -50,7 +51,6 @@ from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
 from epochfence.clients.returned_work import require_has_run, run_to_end
 from epochfence.clients.round_trip import CallRefusedError
-from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import EpochfenceError, MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
@@ -204,9 +204,12 @@ class FencedCall:
 
     def _guard_unlogged(self, error: BaseException) -> None:
         """Keep the message out of the log if this call has an unlogged value, or a call within or around it has one."""
+        if unlogged := self._unlogged():
+            withhold_message(error, only_clients=all(map(is_client, unlogged)))
+
+    def _unlogged(self) -> list[Any]:
         runs = [] if self._run is None else self._run.chain
-        if self._given.has_unlogged or any(run.has_unlogged for run in runs):
-            withhold_message(error)
+        return [*self._given.unlogged, *(value for run in runs for value in run.unlogged.values())]
 
     def _request(self, body: Callable[[RunningCall], Any], names: Any) -> Request:
         tool = self.tool
@@ -411,9 +414,9 @@ class FencedCall:
         if self._waits is not None:
             self._waits.count()  # a thread may have made the call before the block began to wait for it
         self._run = call.run
-        if self._given.has_unlogged:
+        for value in self._given.unlogged:
             for run in call.run.chain:
-                run.has_unlogged = True
+                run.unlogged[id(value)] = value
         is_new_run = call.run.is_later_run
         return call_sites.of_tool(self._fence, call, self.tool.name, self._site, is_new_run=is_new_run)
 
@@ -473,7 +476,7 @@ class FencedCall:
         """The answer for the log of a tool that has raised this error, and has had no effect."""
         self._guard_unlogged(error)
         has_messages = records_messages(self._core.calls.log.connection)
-        return NoEffect(stored_error(error, self.tool.no_effect, has_messages=has_messages))
+        return NoEffect(stored_error(error, self.tool.no_effect, has_messages=has_messages, clients=self._unlogged()))
 
     def _payload(self, returned: Any, *, was_awaitable: bool = False) -> bytes:
         try:
@@ -578,7 +581,7 @@ class FencedCall:
             has_started = ended.run is None or ended.run.phase is not Phase.NOT_STARTED
             shares_uuid = ended.run is not None and ended.run.shares_uuid
             has_undo = (tool.undo is not None and not shares_uuid) or not has_started
-            refusal = self._given.masked(text_for_model(cause)) if cause is not None and is_refusal(cause) else ""
+            refusal = self._given.masked(refusal_text(cause))
             is_followed = self._conversation is not None
             error = given_up(tool.name, outcome, has_undo=has_undo, is_followed=is_followed, refusal=refusal)
         error.__cause__ = cause

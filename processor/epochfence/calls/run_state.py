@@ -86,10 +86,10 @@ class Run:
         """Set for a finishing call whose caller is cancelled."""
         self.is_later_run = False
         """Whether an earlier run of the call had inner calls of its own, which were undone."""
-        self.has_unlogged = False
-        """Whether this call or an inner one has a value that must stay out of the log."""
         self.shares_uuid: bool | None = None
         """For a keyed call, once it is known: whether an expired call with its UUID may have an effect."""
+        self.unlogged: dict[int, object] = {}
+        """The arguments of this call and of its inner calls that must stay out of the log, by their `id`."""
         self.incarnation = -1
         self.lineage = Lineage(call_id, -1)
         self.resources: frozenset[str] = frozenset()

@@ -141,7 +141,7 @@ class Transaction:
         self._begun.set_result(call.run)
         error = await self._block
         if error is not None:
-            if call.run.has_unlogged:
+            if call.run.unlogged:
                 withhold_message(error)
             raise AbortedError(error)
         return b"{}"

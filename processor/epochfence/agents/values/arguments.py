@@ -214,9 +214,12 @@ class Given:
         return self._digest_of(_SORTED.encode(self.sent_forms))[:16]
 
     @property
-    def has_unlogged(self) -> bool:
-        """Whether the call has a value that must stay out of the log."""
-        return self.tool.has_unlogged or bool(self._hidden)
+    def unlogged(self) -> list[Any]:
+        """The values and client objects of the call that must stay out of the log."""
+        if not self.tool.has_unlogged and not self._hidden:
+            return []
+        values = {**self.values, **self.values.nested}
+        return [*(values.get(name) for name in {*self.tool.unlogged, *self._hidden}), *secrets_in(dict(self.values))]
 
     def masked(self, text: str) -> str:
         """A text for a model, without the unlogged values that it contains as they are. This is not for the log."""
