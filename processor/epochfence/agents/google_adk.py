@@ -178,11 +178,34 @@ class FencedToolset(BaseToolset):
 
 
 async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str, before_invocation_id: str) -> Any:
-    """`runner.rewind_async`, which also rolls back the calls that it cuts off, and reports them."""
+    """`runner.rewind_async`, which also rolls back the calls that it cuts off, and reports them.
+
+    Raises UsageError, and changes nothing, if the log does not show where the remaining events end.
+    """
+    load = partial(runner.session_service.get_session, app_name=runner.app_name, user_id=user_id, session_id=session_id)
+    if (session := await load()) is not None:
+        invocations = [event.invocation_id for event in session.events]
+        if before_invocation_id in invocations:  # otherwise ADK raises its own error
+            remaining = session.events[: invocations.index(before_invocation_id)]
+            await restoring.check_rewind(fence, _earlier_history(session, _in_force(remaining)))
     await runner.rewind_async(user_id=user_id, session_id=session_id, rewind_before_invocation_id=before_invocation_id)
-    session = await runner.session_service.get_session(app_name=runner.app_name, user_id=user_id, session_id=session_id)
+    session = await load()
     assert session is not None
-    return await restoring.rollback_to(fence, _history_of(session, _in_force(session.events)))
+    return await restoring.rollback_to(fence, _earlier_history(session, _in_force(session.events)))
+
+
+def _earlier_history(session: Session, events: list[Event]) -> History:
+    """The history for a rewind. It ends before the user's next message, so even its unanswered calls lie within it."""
+    marks = [at for at, event in enumerate(events) if event.actions.state_delta.get(BOOKMARK)]
+    said = [event for event in events[max(marks, default=0) :] if event.content]
+    messages: list[Message[Any]] = []
+    for event in said:
+        calls = [AskedCall(call.id or "", call.name or "", {}) for call in event.get_function_calls()]
+        messages.append(Message(_kind_of(event), event, calls))
+    if messages and messages[-1].calls:
+        messages.append(Message(MessageKind.USER, None))
+    has_all_calls = all(event.invocation_id.startswith("e-") for event in said)  # the form of a runner's ids
+    return replace(_history_of(session, events), messages=messages, has_all_calls=has_all_calls)
 
 
 def conversation_of(session: Session) -> str:

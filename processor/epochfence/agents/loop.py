@@ -118,7 +118,8 @@ class ToolLoop:
     def _turn(self) -> Turn | None:
         return turn_of_messages(self._format.read(self._messages), text_of)
 
-    def _history(self) -> History:
+    def _history(self, *, is_earlier: bool = False) -> History:
+        """`is_earlier`: the program may have cut the messages, so this loop's bookmark says nothing of them."""
         messages = self._format.read(self._messages)
         names: dict[str, str] = {}
         answered: Counter[tuple[str, str]] = Counter()
@@ -126,11 +127,11 @@ class ToolLoop:
             names.update((call.tool_call_id, call.name) for call in message.calls)
             if message.answers in names and not rules.is_stand_in(text_of(message.item)):
                 answered[message.answers, names[message.answers]] += 1
-        if self._has_asked:
+        if self._has_asked and not is_earlier:
             answered &= self._answered  # the program may have made up an answer after a timeout of its own
         return History(
             self._conversation,
-            self._bookmark,
+            None if is_earlier else self._bookmark,
             answered=list(answered.elements()),
             said=[text_of(message.item) for message in messages if message.kind is not MessageKind.MODEL],
             tool_call_ids=names,
@@ -140,6 +141,7 @@ class ToolLoop:
             turn=self._turn(),
             inserts_earlier_calls=True,
             has_answer=self._has_answer,
+            messages=messages,
         )
 
     def _has_answer(self, call: MissedCall) -> bool:
@@ -252,12 +254,15 @@ class ToolLoop:
         restoring.end_turn_blocking(self._fence, History(self._conversation, turn=self._turn()), self._bookmark)
 
     async def rewind(self) -> TakenBack:
-        """Roll back the calls that were made after `messages`, which are an earlier history from its beginning."""
-        return await restoring.rollback_to(self._fence, self._history())
+        """Roll back the calls that were made after `messages`, which are an earlier history.
+
+        Raises UsageError, and undoes nothing, if the log does not show where they end.
+        """
+        return await restoring.rollback_to(self._fence, self._history(is_earlier=True))
 
     def rewind_blocking(self) -> TakenBack:
         """`rewind` for a program without an event loop."""
-        return restoring.rollback_to_blocking(self._fence, self._history())
+        return restoring.rollback_to_blocking(self._fence, self._history(is_earlier=True))
 
 
 async def _awaited(function: Callable[[], Any]) -> Any:

@@ -237,10 +237,12 @@ def fenced_run(
 
 
 async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> TakenBack:
-    """Roll back the conversation's calls after these items, and report them. The items are an earlier history, from its
-    beginning."""
+    """Roll back the conversation's calls after these items, and report them. The items are an earlier history.
+
+    Raises UsageError, and undoes nothing, if the log does not show where they end.
+    """
     whole = openai_agents_items.with_additions(items, await openai_agents_items.stored_additions(fence, conversation))
-    return await restoring.rollback_to(fence, openai_agents_items.history_of(conversation, None, whole, whole))
+    return await restoring.rollback_to(fence, openai_agents_items.earlier_history(conversation, whole))
 
 
 @dataclass(frozen=True)

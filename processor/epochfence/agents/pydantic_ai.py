@@ -36,7 +36,7 @@ from epochfence.agents.framework_tools import FENCED_AS, requested, unknown_tool
 from epochfence.agents.history import recorded_answer
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.history.rules import AskedCall, MessageKind
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 from epochfence.agents.history.turns import Turn, turn_of
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.agents.tool_options import FencedTool, tool_of
@@ -270,9 +270,14 @@ class FencedToolset(WrapperToolset[Any]):
 async def rollback_to(
     fence: Fence, messages: Sequence[ModelMessage], *, conversation_id: str | None = None
 ) -> TakenBack:
-    """Roll back the conversation's calls after these messages, which are an earlier history, and report them."""
+    """Roll back the conversation's calls after these messages, which are an earlier history, and report them.
+
+    Raises UsageError, and undoes nothing, if the log does not show where they end.
+    """
     named = conversation_id or next((one.conversation_id for one in reversed(messages) if one.conversation_id), None)
-    return await restoring.rollback_to(fence, _history_of(named, messages))
+    marked = max((at for at, one in enumerate(messages) if (one.metadata or {}).get(BOOKMARK)), default=0)
+    since = [translated for message in messages[marked:] for translated in _translated(message)]
+    return await restoring.rollback_to(fence, replace(_history_of(named, messages), messages=since))
 
 
 def _as_returned(answer: Any) -> Any:
@@ -386,6 +391,23 @@ def _turn_of(messages: Sequence[ModelMessage]) -> Turn | None:
         texts = [_text_of(part) for part in message.parts if isinstance(part, UserPromptPart)]
         said += [(history_rules.kind_of_text(MessageKind.USER, text), text) for text in texts]
     return turn_of(said)
+
+
+def _translated(message: ModelMessage) -> list[Message[Any]]:
+    """A response, or each part of a request, as a rewind sees it."""
+    if isinstance(message, ModelResponse):
+        kind = MessageKind.RESTORED if _ADDED in (message.metadata or {}) else MessageKind.MODEL
+        calls = [AskedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
+        return [Message(kind, message, calls)]
+    parts: list[Message[Any]] = []
+    for part in message.parts:
+        if isinstance(part, UserPromptPart):
+            parts.append(Message(history_rules.kind_of_text(MessageKind.USER, _text_of(part)), part))
+        elif isinstance(part, ToolReturnPart | RetryPromptPart):
+            parts.append(Message(MessageKind.ANSWER, part, answers=part.tool_call_id))
+        else:
+            parts.append(Message(MessageKind.OTHER, part))
+    return parts
 
 
 def _is_final(response: ModelResponse, request_context: ModelRequestContext) -> bool:

@@ -16,8 +16,10 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.missed_calls import Audience, ListedCall, Missed, MissedCall, MissedCallsReader, News
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.history.rules import AskedCall
-from epochfence.agents.history.turns import Turn, rewind_bookmark
+from epochfence.agents.history.placement import KeptHistory
+from epochfence.agents.history.rewinding import bookmark_at_end
+from epochfence.agents.history.rules import AskedCall, Message
+from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls import receipts
@@ -58,6 +60,8 @@ class History:
     - `turn`: the result of `turn_of`. With it, a call of an earlier turn is told by a note that says so.
     - `inserts_earlier_calls`: such a call also comes back in `Restored.calls`, to be put before the user's message.
     - `has_answer`: whether a success was answered in place, for a history that cannot store `successes`.
+    - `messages`: for a rewind, the messages from the one that has the bookmark, or all if there is no bookmark.
+    - `has_all_calls`: for a rewind, whether the framework has stored each message itself, from the beginning.
     """
 
     conversation: str | None
@@ -72,6 +76,8 @@ class History:
     turn: Turn | None = None
     inserts_earlier_calls: bool = False
     has_answer: Callable[[MissedCall], bool] | None = None
+    messages: Sequence[Message[Any]] = ()
+    has_all_calls: bool = False
 
 
 @dataclass(frozen=True)
@@ -190,6 +196,7 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
     """Roll back the calls that were made after the end of an earlier history. See `Fence.rollback`.
 
     A conversation without a fenced call is no error here. The log may have forgotten its calls, and the report says so.
+    Raises UsageError, and undoes nothing, if the log does not show where the history ends.
     """
     conversation = _named(history)
     missed = await fence._core.do(partial(_missed_since, fence._reader(), history), _SUBJECT)
@@ -209,16 +216,27 @@ def rollback_to_blocking(fence: Fence, history: History) -> TakenBack:
         return _of_unknown(conversation)
 
 
-async def _missed_since(reader: MissedCallsReader, history: History) -> Missed:
-    """The calls after the end of a history. If it has only texts, a receipt says where that is."""
+async def check_rewind(fence: Fence, history: History) -> None:
+    """Raise the UsageError that `rollback_to` would raise for this history. It changes nothing."""
+    await fence._core.do(partial(_end_of, fence._reader(), history), _SUBJECT)
+
+
+async def _end_of(reader: MissedCallsReader, history: History) -> str | None:
     conversation = _named(history)
-    end = None
-    if history.bookmark is None and not history.tool_call_ids and history.turn is not None:
-        ended = await receipts.recent(reader.calls.log, reader.agent, conversation, most=None)
-        end = rewind_bookmark(history.turn.salted(conversation), ended)
-    missed = await reader.for_history(conversation, history.bookmark or end, _HistoryAnswers(history).take, None)
-    if not end:
-        return missed
+    turn = history.turn and history.turn.salted(conversation)
+    kept = KeptHistory(turn, _answers_of(history), history.messages, history.has_all_calls)
+    return await bookmark_at_end(reader, conversation, history.bookmark, kept)
+
+
+async def _missed_since(reader: MissedCallsReader, history: History) -> Missed:
+    """The calls after the end of a history. The run of a sub-agent lies within one turn, so its answers suffice."""
+    conversation = _named(history)
+    if reader.site is not None and reader.site.asked:
+        return await reader.for_history(conversation, history.bookmark, _HistoryAnswers(history).take, None)
+    end = await _end_of(reader, history)
+    if end is None:
+        return Missed()
+    missed = await reader.for_history(conversation, end, lambda _tool_call_id, _name: False, None)
     kept = await opened_before(reader.calls.log, reader.agent, conversation, end)  # a later turn may repeat a key
     return replace(missed, calls=[call for call in missed.calls if call.call_id not in kept])
 
@@ -247,11 +265,15 @@ def _last_kept(calls: Sequence[ListedCall], missed: Missed) -> str | None:
     return kept
 
 
+def _answers_of(history: History) -> Counter[tuple[str, str]]:
+    return Counter((_SUFFIX.sub("", tool_call_id), name) for tool_call_id, name in history.answered)
+
+
 class _HistoryAnswers:
     """The answers of a history. Models reuse tool_call_ids, so each answer accounts for one call."""
 
     def __init__(self, history: History) -> None:
-        self._left = Counter((_SUFFIX.sub("", tool_call_id), name) for tool_call_id, name in history.answered)
+        self._left = _answers_of(history)
 
     def take(self, tool_call_id: str, name: str) -> bool:
         self._left[tool_call_id, name] -= 1

@@ -31,7 +31,7 @@ from epochfence.agents.take_back import take_back_tool
 from epochfence.errors import UsageError
 from epochfence.testing import probe_blocking
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
-from tests.support.frameworks import on_langchain
+from tests.support.frameworks import on_langchain, rewinds
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
 from tests.support.frameworks.on_google_adk import Drives, DrivesTwoAgents, Follows, agent_with
 from tests.support.frameworks.ready_made_page import Page
@@ -111,6 +111,11 @@ def test_agents_that_run_side_by_side_do_not_get_the_calls_of_each_other() -> No
         clerks = [agent_with({"book": book}, script, f"clerk_{seat}") for seat, script in scripts.items()]
         await Drives("trip-7").run(fence, ParallelAgent(name="all", sub_agents=clerks))
         assert [script.times_read("is yours") for script in scripts.values()] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_rewind_leaves_the_kept_effects_or_refuses(seed: int) -> None:
+    rewinds.play(rewinds.GoogleADK(), seed)
 
 
 def test_a_rewind_after_a_cancelled_run_takes_back_the_call_that_is_still_in_flight() -> None:

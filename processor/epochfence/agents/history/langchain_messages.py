@@ -326,7 +326,9 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
         bookmark = state.get(BOOKMARK)
     if marks and not bookmark:
         bookmark = marks[-1][1]
-    since = messages[max((at for at, mark in marks if mark == bookmark), default=0) :]
+    marked = max((at for at, mark in marks if mark == bookmark), default=None)
+    since = messages[marked:]
+    is_only_in_state = bookmark is not None and marked is None
 
     names = {call["id"]: call["name"] for message in since for call in getattr(message, "tool_calls", ())}
     namespace = _namespace_of(config)
@@ -352,6 +354,7 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
         successes=successes,
         turn=turn_in(state),
         inserts_earlier_calls=True,
+        messages=() if is_only_in_state else translated[marked:],
     )
 
 

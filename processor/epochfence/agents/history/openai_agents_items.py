@@ -322,6 +322,11 @@ def _newest_user_text(items: Sequence[Item]) -> str | None:
     return next((text_of(item) for item in reversed(items) if _FORMAT.translated(item).kind is MessageKind.USER), None)
 
 
+def earlier_history(conversation: str, items: Sequence[Item]) -> History:
+    """The history for a rewind."""
+    return replace(history_of(conversation, None, items, items), turn=_turn_of(items), messages=_FORMAT.read(items))
+
+
 def history_of(
     conversation: str,
     bookmark: str | None,

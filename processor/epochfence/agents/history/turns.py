@@ -21,7 +21,6 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from epochfence.agents.history.rules import HEADING, Item, Message, MessageKind
-from epochfence.errors import UsageError
 from epochfence.protocol.conventions.ledgers import Receipt
 
 
@@ -48,6 +47,8 @@ class Turn:
     """Whether the model has said nothing since the request. Only then may calls be inserted before it."""
     message_id: str | None = None
     """The id of the request, if the framework gives it one."""
+    previous: Exchange | None = None
+    """The message before the request, answered or not."""
 
     def with_reply(self, text: str) -> "Turn":
         """This turn after the model's final reply."""
@@ -60,7 +61,8 @@ class Turn:
             return digest and _digest(f"{conversation}\n{digest}")[:8]
 
         request, *answered = (Exchange(*map(salt, exchange)) for exchange in (self.request, *self.answered))
-        return Turn(request, answered, self.is_unanswered, self.message_id and salt(self.message_id))
+        previous = self.previous and Exchange(*map(salt, self.previous))
+        return Turn(request, answered, self.is_unanswered, self.message_id and salt(self.message_id), previous)
 
     def to_fields(self) -> dict[str, str]:
         """The fields that name this turn in the entry of a call."""
@@ -78,6 +80,13 @@ class Turn:
         """The last exchange of the history on which this turn builds."""
         return self.answered[-1] if self.answered else Exchange("", "")
 
+    @property
+    def last_shown(self) -> Exchange:
+        """The last exchange that a rewind keeps. An unanswered request is about to be answered again."""
+        if self.is_unanswered:
+            return self.previous or self.base
+        return self.request
+
 
 def turn_of(messages: Iterable[tuple[MessageKind, str]]) -> Turn | None:
     """The newest turn, from the kind and the text of each message. None if no message is the user's."""
@@ -88,6 +97,7 @@ def turn_of_messages(messages: Iterable[Message[Item]], text_of: Callable[[Item]
     """`turn_of` for messages whose tool calls have ids. These tell equal turns apart."""
     answered: list[Exchange] = []
     newest: Exchange | None = None
+    previous: Exchange | None = None
     is_answered = False
     for message in messages:
         if message.kind is MessageKind.USER:
@@ -97,6 +107,7 @@ def turn_of_messages(messages: Iterable[Message[Item]], text_of: Callable[[Item]
             elif is_answered or newest.text != text:  # to send an unanswered message again begins no new turn
                 if is_answered:
                     answered.append(newest)
+                previous = newest
                 newest = Exchange(_digest(newest.key + text), text)
             is_answered = False
         elif newest is not None and message.kind is MessageKind.MODEL:
@@ -106,7 +117,7 @@ def turn_of_messages(messages: Iterable[Message[Item]], text_of: Callable[[Item]
             newest = newest._replace(tool_call=_digest_if_any(message.answers))
     if newest is None:
         return None
-    return Turn(newest, answered, is_unanswered=not is_answered)
+    return Turn(newest, answered, is_unanswered=not is_answered, previous=previous)
 
 
 def receipt_for(turn: Turn, newest_first: Sequence[Receipt]) -> Receipt | None:
@@ -120,24 +131,6 @@ def receipt_for(turn: Turn, newest_first: Sequence[Receipt]) -> Receipt | None:
             is_replaced = is_verbatim and receipt.reply not in ("", exchange.reply)
             if not is_replaced and receipt.base not in (turn.base.key, exchange.key):
                 return receipt
-    return None
-
-
-def rewind_bookmark(turn: Turn, newest_first: Sequence[Receipt]) -> str | None:
-    """The end of the last turn that a text-only history shows as answered. None if the log has no such turn.
-
-    A rewind undoes all later calls, so a similar turn is not enough. Raises UsageError for it.
-    """
-    shown = turn.base if turn.is_unanswered else turn.request
-    tries = [receipt for receipt in newest_first if receipt.turn == shown.key]
-    for receipt in tries:
-        if receipt.reply == shown.reply or len(tries) == 1:
-            return receipt.end
-    if any(receipt.text == exchange.text for receipt in newest_first for exchange in (shown, *turn.answered)):
-        raise UsageError(
-            "these messages do not show after which call to rewind: give them unchanged from the beginning of the "
-            "conversation, or use `fence.rollback(…, after=…)`. Nothing was undone"
-        )
     return None
 
 

@@ -1,0 +1,62 @@
+"""Reads the log for a rewind, and refuses a history that `placement` cannot place."""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from epochfence.agents.history.missed_calls import MissedCallsReader
+from epochfence.agents.history.placement import KeptHistory, LoggedCall, LoggedConversation, end_of
+from epochfence.calls import receipts
+from epochfence.calls.bookmarks import Bookmark
+from epochfence.calls.call_log import Numbered
+from epochfence.calls.conversations import entries_before
+from epochfence.errors import UsageError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRequested, CallTold, ConversationEntry
+
+_UNPLACED = (
+    "these messages do not show after which call to rewind. Nothing was undone. Pass them as the model got them, with "
+    "their tool calls, or pass no messages to undo every call. Or name the last call to keep: "
+    "`fence.rollback(conversation, after=call_id)`, with a call_id from `fence.calls_of(conversation)`"
+)
+
+
+async def bookmark_at_end(
+    reader: MissedCallsReader, conversation: str, bookmark: str | None, history: KeptHistory
+) -> str | None:
+    """A bookmark of all entries before the end of a history. None if there is no entry. Raises UsageError."""
+    log = reader.calls.log
+    ledger = log.ledger(ledgers.conversation(conversation))
+    head = await ledger.require_head("a rewind")
+    if head.incarnation is None:
+        return None
+    newest_first = await receipts.recent(log, reader.agent, conversation, most=None)
+    listed = await reader.calls.calls_of(conversation)
+    logged = LoggedConversation(
+        calls=_calls_of_models(await ledger.entries(head), reader.agent),
+        receipts=[(entries_before(receipt.end, head), receipt) for receipt in reversed(newest_first)],
+        standing=[seen.number for seen in listed if seen.may_stand and seen.entry.get("path")],
+    )
+    if bookmark is not None:
+        history = replace(history, bookmarked=entries_before(bookmark, head))
+    end = end_of(history, logged)
+    if end is None:
+        raise UsageError(_UNPLACED)
+    return Bookmark(end).text(head)
+
+
+def _calls_of_models(entries: Iterable[Numbered[ConversationEntry]], agent: str) -> list[LoggedCall]:
+    """A replay enters its call again, and only the first entry counts."""
+    calls: dict[tuple[str, str], LoggedCall] = {}
+    for numbered in entries:
+        entry = numbered.entry
+        if isinstance(entry, CallRequested | CallTold) and entry.agent == agent and entry.note and "path" in entry.note:
+            site, tool_call_id, name = entry.note["path"][0]
+            call = LoggedCall(
+                number=numbered.number,
+                call_id=entry.call_id,
+                model_call=site or entry.call_id,
+                name=(tool_call_id, name),
+                turn_key=entry.note.get("turn"),
+            )
+            calls.setdefault((site, entry.call_id), call)
+    return list(calls.values())
