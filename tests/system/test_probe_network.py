@@ -277,7 +277,9 @@ def test_a_connection_that_its_client_could_not_open_again_is_left_alone():
         ("undo of whole calls", ["(POST /order", "the undo returned"]),
         ("retry with keys", []),
         ("retry that stops at a known order", ["the fence's retry succeeds"]),
+        ("retry that stops at a known order, one attempt", []),
         ("lookup of the order", ["lookup finishes the call"]),
+        ("lookup of the order, no retry", ["lookup finishes the call"]),
         ("lookup of the label", ["the fence's retry succeeds"]),
         ("lookup of the label, no retry", ["counts as absent"]),
         ("lookup that raises in between", []),
@@ -305,7 +307,7 @@ def test_a_call_that_stops_between_two_writes_is_recovered(api, client, recovery
 
     options = {
         "undo": {"undo": delete},
-        "retry": {"in_doubt": "finish", "idempotent": True},
+        "retry": {"in_doubt": "finish", "idempotent": True, "max_attempts": 1 if "one attempt" in recovery else None},
         "lookup": {"in_doubt": "undo" if "no retry" in recovery else "finish", "lookup": find},
         "escalation": {},
     }

@@ -1,14 +1,16 @@
 """Calls fenced tools without a fence: no log, no deadline and no undo, but with a usable `this_call()`."""
 
+import inspect
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
 from epochfence.agents.scope import call_sites
 from epochfence.agents.tool_options import STAND_INS, FencedTool
 from epochfence.calls import RunningCall
+from epochfence.clients.returned_work import run_to_end
 from epochfence.clients.token import FenceToken
 
 
@@ -53,12 +55,18 @@ class StandIn:
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Call a coroutine function."""
         with self.receiving(DirectCall.new(tool)):
-            return await tool.function(*args, **named)
+            return await run_to_end(tool.function(*args, **named))
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call a plain function in the caller's thread."""
-        with self.receiving(DirectCall.new(tool)):
-            return tool.function(*args, **named)
+        """Call a plain function in the caller's thread. A coroutine that it returns belongs to the same call."""
+        call = DirectCall.new(tool)
+        with self.receiving(call):
+            returned = tool.function(*args, **named)
+        return self._continue(call, returned) if inspect.iscoroutine(returned) else returned
+
+    async def _continue(self, call: RunningCall, work: Awaitable[Any]) -> Any:
+        with self.receiving(call):
+            return await run_to_end(work)
 
     def receiving(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
         """In this block the calls of fenced tools come here, and `this_call()` is `call`."""

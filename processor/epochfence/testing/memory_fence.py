@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 from collections import Counter, defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from enum import StrEnum
 from typing import Any, cast
@@ -14,6 +14,7 @@ from epochfence.agents.scope.call_sites import this_call
 from epochfence.agents.tool_options import STAND_INS, FencedTool, Undo
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.function_runner import call_function
+from epochfence.clients.returned_work import run_to_end
 from epochfence.errors import UsageError, must_be
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
@@ -185,14 +186,20 @@ class _Injector:
             with self._next_fault(tool) as delay_s:
                 if delay_s:
                     await asyncio.sleep(delay_s)
-                return await function(*args, **named)
+                return await run_to_end(function(*args, **named))
+
+        async def continued(work: Awaitable[Any], fault: ExitStack) -> Any:
+            with fault:
+                return await run_to_end(work)
 
         @wraps(function)
         def plain(*args: Any, **named: Any) -> Any:
-            with self._next_fault(tool) as delay_s:
+            with ExitStack() as fault:
+                delay_s = fault.enter_context(self._next_fault(tool))
                 if delay_s:
                     asyncio.run_coroutine_threadsafe(asyncio.sleep(delay_s), self._loop).result()
-                return function(*args, **named)
+                returned = function(*args, **named)
+                return continued(returned, fault.pop_all()) if inspect.isawaitable(returned) else returned
 
         return awaited if inspect.iscoroutinefunction(function) else plain
 

@@ -96,7 +96,7 @@ class AcceptsOneRequestEver(UniqueSeats, WithLookup):
 
 
 class Keyed(Bookings):
-    options = (("key", lambda args: args["seat"]),)
+    options = (("key", "seat"),)
 
     def undo(self, undo):
         self.rows.pop(self.search(seat=undo.args["seat"]), None)
@@ -240,6 +240,20 @@ class WritesBeforeItsRefusal(Bookings):
         return number
 
 
+class FindsItsRefusedCall(WithLookup):
+    options = (("no_effect", ()),)
+
+    def book(self, seat: int) -> int:
+        number = super().book(abs(seat))
+        if seat < 0:
+            self.rows[number]["declined"] = True
+            raise NoSuchSeatError(seat)
+        return number
+
+    def observe(self):
+        return [number for number, row in self.rows.items() if "declined" not in row]
+
+
 class Yields(Bookings):
     def book(self, seat: int):
         yield super().book(seat)
@@ -251,6 +265,7 @@ class DeclaresAnAnswerThatCannotBeStored(Bookings):
 
 
 WRONG = {
+    FindsItsRefusedCall: ProbeCheck.REFUSAL,
     Yields: ProbeCheck.FENCE_OPENS,
     DeclaresAnAnswerThatCannotBeStored: ProbeCheck.FENCE_OPENS,
     Unobserved: ProbeCheck.EFFECT,
@@ -328,6 +343,32 @@ def test_a_lagging_search_is_measured_and_hides_no_fault():
             assert report.failed == failed, report
             assert max(report.lags_s.values()) > 0.1
             assert f"settle is {settle} s" in report
+
+
+@pytest.mark.parametrize(("times", "failed"), [({"settle": 60}, []), ({}, [ProbeCheck.UNDO_WITH_ANSWER])])
+def test_a_job_that_starts_after_its_answer_needs_an_explicit_settle(times, failed):
+    queued, machines = [], set()
+
+    def observe():
+        """The backend works only between two readings."""
+        state = set(machines)
+        machines.update(queued)
+        queued.clear()
+        return state
+
+    def observe_at_rest():
+        observe()
+        return observe()
+
+    readers = iter([observe] * 3)
+
+    @fenced(undo=lambda undo: machines.discard(undo.uuid), key="size", **times)
+    def create(size: str) -> None:
+        queued.append(this_call().uuid)
+
+    report = probe_blocking(create, {"size": "large"}, observe=lambda: next(readers, observe_at_rest)())
+    assert report.failed == failed, report
+    assert ("rollback" in str(report.notes)) is report.ok
 
 
 # ---- kinds of tools and values --------------------------------------------------------------------------------------

@@ -13,8 +13,9 @@ FIXES = {
         "undo.uuid, and return quietly if there is none."
     ),
     ProbeCheck.UNDO_WITH_ANSWER: (
-        "With the answer, the fence runs the undo only once, and a search may not show the effect yet. Use undo.result "
-        "(JSON values) if it is not None, and search only without it. Remove all parts of the effect."
+        "With the answer, a rollback runs the undo only once, and a search may not show the effect yet. Use "
+        "undo.result (JSON values) if it is not None, and search only without it. Remove all parts of the effect. "
+        "If the effect follows the answer, as after a 202, set settle above that delay."
     ),
     ProbeCheck.UNDO_TWICE: (
         "Make the undo idempotent: treat 'already gone' as success, write a value instead of subtracting, or send "
@@ -70,6 +71,11 @@ EARLY_RETURN = (
     "the effect was still visible when the undo returned. If the undo leaves its work to a background task, the fence "
     "will not see that task fail"
 )
+EFFECT_AFTER_ANSWER = (
+    "the effect follows the answer, and an undo in between misses it. A call that is given up is undone again after "
+    "settle, but a rollback runs the undo only once: let the undo cancel a pending job, or raise until it has ended"
+)
+DECLINED = "Let lookup return None for the record of a declined request, or declare the refusal with no_effect=."
 
 NOT_REACHED = (
     "Not reached: drivers with I/O in C (such as psycopg, sqlite3, gRPC and uvloop), subprocesses, background threads "

@@ -1,6 +1,7 @@
 """One call of a probe. Its undo and its lookup get only what the log would have, through the fence's own code."""
 
 import asyncio
+import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -14,12 +15,12 @@ from epochfence.agents.undo_and_lookup import tool_in_core
 from epochfence.agents.values.answers import stored_answer
 from epochfence.agents.values.arguments import Given
 from epochfence.calls.tools import Effect, PersonNeeded
+from epochfence.clients.attempt_verdict import AttemptVerdict, verdict_of
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
+from epochfence.clients.returned_work import require_has_run, run_to_end
 from epochfence.clients.token import FenceToken
-from epochfence.clients.tool_errors.classification import classify
-from epochfence.clients.tool_errors.table import ErrorKind
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.system.event_loops import running_loop
 from epochfence.testing.direct_calls import DirectCall, StandIn
@@ -56,6 +57,7 @@ class ProbedCall(StandIn):
         self._before: bytes | None = None
         self._labels: dict[str, str] = {}
         self._epoch = 1
+        self._was_awaitable = False
         self._inner: list[ProbedCall] = []
         self._replayable: list[ProbedCall] = []
 
@@ -72,8 +74,9 @@ class ProbedCall(StandIn):
     @property
     def may_be_retried(self) -> bool:
         """Whether the fence would begin another try after the newest one, if that cannot double the effect."""
-        is_rejected = self.error is None or classify(self.error).kind is ErrorKind.REFUSED
-        return self.tool.in_doubt == "finish" and not is_rejected
+        attempts = self._running.attempt
+        verdict = verdict_of(self.error, is_declared=self.is_refused, follows_doubt=attempts > 1)
+        return verdict is AttemptVerdict.IN_DOUBT and self._core.finishes and self._core.has_attempt_after(attempts)
 
     async def open(self) -> None:
         """Do what the fence does before a tool starts."""
@@ -87,8 +90,28 @@ class ProbedCall(StandIn):
         if tool.before is not None:
             self._before = as_bytes(stored_before(tool, await call_detached(tool.before, values)))
 
+    async def attempt(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
+        """Start a coroutine function once."""
+        with self._trying():
+            self.returned = await run_to_end(self.tool.function(*args, **named))
+
+    def attempt_blocking(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
+        """Start a plain function once. Work that it returns is awaited in the probe's event loop."""
+        with self._trying():
+            self.returned = self.tool.function(*args, **named)
+            self._was_awaitable = inspect.isawaitable(self.returned)
+            if self._was_awaitable and self.is_in_own_loop:
+                raise MisplacedError(f"{self.tool.name} is a plain function: make it `async def`")
+            if self._was_awaitable:
+                self.returned = asyncio.run_coroutine_threadsafe(run_to_end(self.returned), self._loop).result()
+
+    @property
+    def is_in_own_loop(self) -> bool:
+        """Whether this thread runs the probe's event loop, which `attempt_blocking` would block."""
+        return running_loop() is self._loop
+
     @contextmanager
-    def trying(self) -> Iterator[None]:
+    def _trying(self) -> Iterator[None]:
         """Around one start of the function, whose value the block assigns to `returned`. Keeps its error."""
         deadline_s = self._loop.time() + self.tool.timeout_ms / 1000
         self._running = replace(self._running, attempt=self._running.attempt + 1, deadline_s=deadline_s)
@@ -97,6 +120,10 @@ class ProbedCall(StandIn):
         try:
             with self.receiving(self._running), sending_as(self.traffic):
                 yield
+                is_lazy = inspect.isgenerator(self.returned) or isinstance(self.returned, map)
+                if is_lazy and not self.tool.forms["return"].is_annotated:
+                    self.returned = list(self.returned)
+            require_has_run(self.tool.function, self.returned)
             self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.returned))
             if not self.is_refused:
                 _, self.answer = stored_answer(self.tool.forms["return"], self.returned)
@@ -159,18 +186,20 @@ class ProbedCall(StandIn):
         opening = asyncio.run_coroutine_threadsafe(self._open_inner(_given(tool, args, named)), self._loop)
         inner = await asyncio.wrap_future(opening)
         if not inner.has_succeeded:
-            with inner.trying():
-                inner.returned = await tool.function(*args, **named)
+            await inner.attempt(args, named)
         return inner._result()
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Make an inner call of a plain function."""
-        if running_loop() is self._loop:
+        if self.is_in_own_loop and tool.wraps_coroutine_function:
+            return self.call_function(tool, args, named)
+        if self.is_in_own_loop:
             raise MisplacedError(f"{tool.name} is a plain function: make it `async def`, or call it in a thread")
         inner = asyncio.run_coroutine_threadsafe(self._open_inner(_given(tool, args, named)), self._loop).result()
         if not inner.has_succeeded:
-            with inner.trying():
-                inner.returned = tool.function(*args, **named)
+            inner.attempt_blocking(args, named)
+        if tool.wraps_coroutine_function and inner._was_awaitable:
+            return run_to_end(inner._result())
         return inner._result()
 
     async def _open_inner(self, given: Given) -> "ProbedCall":
@@ -227,16 +256,16 @@ class _Interceptor(StandIn):
         self.given = _given(tool, args, named)
         if self._call is None:
             raise _Intercepted
-        with self._call.trying():
-            self._call.returned = await tool.function(*args, **named)
+        await self._call.attempt(args, named)
         return _answer_of(self._call)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         self.given = _given(tool, args, named)
         if self._call is None:
             raise _Intercepted
-        with self._call.trying():
-            self._call.returned = tool.function(*args, **named)
+        if self._call.is_in_own_loop and tool.wraps_coroutine_function:
+            return self.call_function(tool, args, named)
+        self._call.attempt_blocking(args, named)
         return _answer_of(self._call)
 
 

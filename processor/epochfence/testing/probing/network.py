@@ -184,7 +184,7 @@ class _NetworkFaults:
                 return
             is_found = await self._look_up(call)
 
-        if is_found and self._tool.in_doubt == "finish":
+        if is_found:
             await self._expect_one_effect("lookup finishes the call", advice.HALF_DONE)
         elif self._tool.undo is not None:
             await undo_until_settled(self._probe, call)

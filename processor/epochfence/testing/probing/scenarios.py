@@ -205,6 +205,10 @@ async def _lost_answer(probe: ProbeSession) -> None:
 async def _late_answer(probe: ProbeSession) -> None:
     call = await _successful_call(probe)
     await probe.undo(call, with_answer=True, when="at once")
+    may_follow_answer = probe.tool.has_settle and 0 < probe.results.lags_s.get("observe", 0) <= probe.settle_s
+    if may_follow_answer and await probe.observe() != probe.start:
+        await probe.undo(call, with_answer=True, when="after settle")
+        probe.results.add_note(advice.EFFECT_AFTER_ANSWER)
     await probe.expect_restored(probe.start, _NOT_RESTORED)
 
 
@@ -260,6 +264,8 @@ async def _refused_call(probe: ProbeSession) -> None:
     if tool.undo is None and tool.lookup is None:
         raise CheckFailedError("the refusal is not declared, so each refused call would be escalated to an operator")
     if tool.undo is not None:
+        if tool.lookup is not None and not probe.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
+            await _look_up_refused_call(probe, call)
         await undo_until_settled(probe, call)
     else:
         await probe.wait_for_searches()
@@ -268,6 +274,16 @@ async def _refused_call(probe: ProbeSession) -> None:
     probe.results.add_note(
         "the refusal is not declared in no_effect=, so each refused call is in doubt until it settles"
     )
+
+
+async def _look_up_refused_call(probe: ProbeSession, call: ProbedCall) -> None:
+    await probe.wait_for_searches()
+    try:
+        found = await probe.look_up(call, "after the refusal")
+    except CheckFailedError:
+        return  # it cannot tell, so the undo runs
+    if found is not None:
+        raise CheckFailedError("lookup finds the refused call, which would count as a success", fix=advice.DECLINED)
 
 
 class Scenario(NamedTuple):

@@ -8,6 +8,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from typing import Any, TypeVar
 
+from epochfence.clients.returned_work import run_to_end
+
 Value = TypeVar("Value")
 
 _CANCEL_S = 1.0
@@ -35,11 +37,9 @@ class _DaemonExecutor(ThreadPoolExecutor):
 async def call_detached(function: Callable[..., Any], *args: Any) -> Any:
     """Await a coroutine function, or run a plain function in a daemon thread."""
     if inspect.iscoroutinefunction(function):
-        return await function(*args)
+        return await run_to_end(function(*args))
     answer = await asyncio.get_running_loop().run_in_executor(_DaemonExecutor(), copy_context().run, function, *args)
-    if inspect.isawaitable(answer):
-        return await answer
-    return answer
+    return await run_to_end(answer)
 
 
 def run_detached(work: Coroutine[Any, Any, Value]) -> Value:
