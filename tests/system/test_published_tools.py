@@ -96,7 +96,7 @@ def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):
 
 
 def test_the_example_for_choosing_is_a_recipe():
-    (program,) = blocks((ROOT / "docs/guides/choosing.md").read_text("utf-8"), "python")
+    program, *_ = blocks((ROOT / "docs/guides/choosing.md").read_text("utf-8"), "python")
     assert program in (ROOT / "examples" / "recipes" / "rest_api.py").read_text("utf-8")
 
 

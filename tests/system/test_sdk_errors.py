@@ -1,14 +1,11 @@
 """Each row of the table of errors, with an error that the real library has raised against a server on loopback."""
 
 import asyncio
-import json
 import smtplib
 import socket
 import sqlite3
-import threading
 import urllib.request
 from contextlib import closing
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pkgutil import resolve_name
 
 import httpx
@@ -19,56 +16,20 @@ from epochfence.agents.values.stored_errors import stored_error
 from epochfence.clients.tool_errors import table
 from epochfence.clients.tool_errors.classification import classify, is_refusal
 from epochfence.clients.tool_errors.messages import reason_of
-from epochfence.clients.tool_errors.table import BUG, LOST, REFUSED, TRANSIENT, UNKNOWN
+from epochfence.clients.tool_errors.table import LOST, REFUSED, TRANSIENT, UNKNOWN
 from tests.support.logs.http_errors import raise_status
 from tests.support.servers import postgres as postgres_server
-
-
-class Handler(BaseHTTPRequestHandler):
-    """Each request takes the next plan, and the last plan stays: a fault, or (status, JSON, headers)."""
-
-    def do_POST(self):
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        plans = self.server.plans
-        plan = plans.pop(0) if plans[1:] else plans[0]
-        if plan == "hang":
-            self.rfile.read()
-        elif plan == "garbage":
-            self.wfile.write(b"no HTTP\r\n\r\n")
-        elif plan == "crash":
-            self.server.shutdown()
-            self.server.socket.close()
-        elif plan != "cut":
-            status, body, headers = plan
-            data = json.dumps(body).encode()
-            self.send_response(status)
-            for name, value in {"Content-Length": len(data), **headers}.items():
-                self.send_header(name, value)
-            self.end_headers()
-            self.wfile.write(data)
-
-    do_GET = do_PUT = do_POST  # noqa: N815
-
-    def log_message(self, *_):
-        pass
-
-
-def answer(status, body="the date is in the past", **headers):
-    return status, body, {name.replace("_", "-"): value for name, value in headers.items()}
-
-
-@pytest.fixture
-def serve(monkeypatch):
-    monkeypatch.setenv("no_proxy", "*")
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-
-        def with_plans(*plans):
-            server.plans = list(plans)
-            return f"http://127.0.0.1:{server.server_port}"
-
-        yield with_plans
-        server.shutdown()
+from tests.support.servers.planned_http import (
+    answer,
+    by_aiohttp,
+    by_httpx,
+    by_httpx2,
+    by_requests,
+    by_urllib,
+    kind_of,
+    raised_by,
+)
+from tests.support.servers.planned_http import serve as serve
 
 
 @pytest.fixture
@@ -83,50 +44,6 @@ def full_port(serve):
     """Its queue of connections is full, so a further connect times out."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server, socket.create_connection(server.getsockname()):
         yield server.getsockname()[1]
-
-
-def raised_by(function, *args, **named):
-    with pytest.raises(Exception) as raised:  # noqa: PT011
-        function(*args, **named)
-    return raised.value
-
-
-def kind_of(function, *args, **named):
-    return classify(raised_by(function, *args, **named)).kind
-
-
-def by_httpx(url, timeout=60):
-    httpx.post(url, timeout=timeout, follow_redirects=True).raise_for_status()
-
-
-def by_httpx2(url, timeout=60):
-    import httpx2
-
-    async def post():
-        async with httpx2.AsyncClient(timeout=timeout, follow_redirects=True) as client:
-            (await client.post(url)).raise_for_status()
-
-    asyncio.run(post())
-
-
-def by_requests(url, timeout=60):
-    requests.post(url, timeout=timeout).raise_for_status()
-
-
-def by_urllib(url, timeout=60):
-    urllib.request.urlopen(url, b"", timeout)
-
-
-def by_aiohttp(url, timeout=60, method="POST"):
-    import aiohttp
-
-    async def send():
-        async with aiohttp.ClientSession(
-            timeout=aiohttp.ClientTimeout(sock_read=timeout, sock_connect=timeout)
-        ) as client:
-            (await client.request(method, url)).raise_for_status()
-
-    asyncio.run(send())
 
 
 each_client = pytest.mark.parametrize("send", [by_httpx, by_httpx2, by_requests, by_urllib, by_aiohttp])
@@ -186,6 +103,41 @@ def test_the_tools_own_retry_of_a_lost_request_is_lost(serve, send):
             send(url)
 
     assert kind_of(send_twice, serve("cut", answer(409))) is LOST
+    assert kind_of(send_twice, serve("crash")) is LOST
+
+
+@each_client
+@pytest.mark.parametrize("first", [by_httpx, by_urllib])
+def test_a_failure_to_connect_is_lost_after_a_lost_request_of_any_library(serve, closed_port, first, send):
+    def fall_back(url):
+        try:
+            first(url)
+        except Exception:  # noqa: BLE001
+            send(f"http://127.0.0.1:{closed_port}")
+
+    assert kind_of(fall_back, serve("cut")) is LOST
+    assert kind_of(fall_back, f"http://127.0.0.1:{closed_port}") is TRANSIENT
+
+
+@pytest.mark.parametrize("send", [by_httpx, by_httpx2, by_aiohttp])
+def test_a_tls_handshake_that_times_out_has_sent_nothing(serve, send):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        assert kind_of(send, f"https://127.0.0.1:{silent.getsockname()[1]}", timeout=0.2) is TRANSIENT
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda url: httpx.get(url).raise_for_status(),
+        lambda url: requests.get(url).raise_for_status(),
+        lambda url: by_aiohttp(url, method="GET"),
+        urllib.request.urlopen,
+    ],
+)
+def test_of_the_refusals_of_a_read_only_a_rate_limit_is_in_doubt(serve, read):
+    assert kind_of(read, serve(answer(429))) is LOST
+    assert kind_of(read, serve(answer(403, Retry_After=1))) is LOST
+    assert kind_of(read, serve(answer(404))) is REFUSED
 
 
 def test_a_librarys_retry_of_a_lost_request_is_lost(serve):
@@ -374,7 +326,7 @@ def test_causes_count_and_messages_do_not():
     refusal = raised_by(raise_status, 422)
     assert caused(RuntimeError(), refusal) is REFUSED
     assert caused(KeyError(), TimeoutError()) is LOST
-    assert caused(KeyError(), None) is BUG
+    assert caused(KeyError(), None) is UNKNOWN
     assert caused(RuntimeError("422: connection refused"), None) is UNKNOWN
     assert caused(circle := RuntimeError(), circle) is UNKNOWN
     assert not is_refusal(ExceptionGroup("", [refusal]))

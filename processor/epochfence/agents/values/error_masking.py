@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import groupby, islice
 from numbers import Number
 from types import ModuleType
-from typing import Any
+from typing import Any, Literal
 
 from epochfence.agents.values.serialization import is_secret, packed
 from epochfence.clients.bodies import NoBodyError
@@ -19,11 +19,15 @@ _MASK = "***"
 _HARMLESS_HEADER = re.compile(r"content-type|retry-after|etag|status|.*rate-?limit.*|.*request-?id", re.IGNORECASE)
 _CODE = re.compile(r"[A-Za-z_.]{0,48}|\d[\dA-Z]{1,4}")
 """As in `card_declined`, `ConditionalCheckFailedException` and `23505`."""
+_WORD = re.compile(r"\W{0,4}(?:[A-Za-z_.']{0,48}|\d\d?)\W{0,4}")
 _SHORTEST_SECRET = 4
 _FRAGMENT = 8
 """A secret may be cut, so this many of its characters in a row count as the secret."""
 _MOST_PARTS = 2_000
 _LONGEST_TEXT = 4_000
+
+KeptText = Literal["all", "words", "codes"]
+"""How much of a text stays: all of it, its plain words, or only a text that is a code as a whole."""
 
 
 def is_client(unlogged: Any) -> bool:
@@ -94,14 +98,14 @@ class Mask:
     """Masks what looks like a credential, and the `fragments` of unlogged clients."""
 
     fragments: frozenset[str] = frozenset()
-    only_codes: bool = False
-    """Whether free text is masked as a whole."""
+    keeps: KeptText = "all"
     headers: Any = None
     """The headers of the error's response, which an SDK may keep under any name."""
 
     def apply(self, value: Any, name: str = "") -> Any:
         """A masked copy of a value that has this name. An object other than a plain container stays as it is."""
-        if type(value) is dict:
+        is_headers_argument = value is self.headers and value is not None and not name
+        if type(value) is dict or is_headers_argument:
             is_headers = value is self.headers or name.lower().endswith("headers")
             items = harmless_headers(value) if is_headers else value
             return {self._without_fragments(key): self.apply(item, str(key)) for key, item in items.items()}
@@ -120,9 +124,12 @@ class Mask:
                 parsed = json.loads(text)
                 masked = self.apply(parsed)
                 return text if masked == parsed else json.dumps(masked)
-        if self.only_codes and not _CODE.fullmatch(text):
+        if self.keeps == "codes" and not _CODE.fullmatch(text):
             return _MASK
-        return self._without_fragments(without_credentials(text))
+        text = self._without_fragments(without_credentials(text))
+        if self.keeps == "words":
+            return re.sub(r"\S+", lambda word: word[0] if _WORD.fullmatch(word[0]) else _MASK, text)
+        return text
 
     def _without_fragments(self, value: Any) -> Any:
         if not self.fragments or type(value) not in (str, int):

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from epochfence.agents.values.error_masking import Mask, attributes_of, fragments_in
+from epochfence.agents.values.error_masking import KeptText, Mask, attributes_of, fragments_in
 from epochfence.agents.values.serialization import Shape, needs_annotation, packed, unpacked
 from epochfence.agents.values.stored_responses import StoredMapping, restore_response, stored_response
 from epochfence.clients.bodies import NoBodyError, as_bytes
@@ -48,7 +48,7 @@ def stored_error(
     response = http_response_of(error)
     mask = Mask(headers=None if response is None else response.headers)
     if is_withheld(error):
-        mask = replace(mask, fragments=fragments_in(clients), only_codes=not _has_authors_fields(error))
+        mask = replace(mask, fragments=fragments_in(clients), keeps=_kept_beside_client(error))
     else:
         stored["message"] = text_for_model(error)
     stored |= _plain_parts(error, mask if is_of_backend or is_withheld(error) else None)
@@ -75,15 +75,17 @@ def refusal_text(error: BaseException | None) -> str:
 def _is_of_backend(error: BaseException) -> bool:
     """Whether the error has a library's class, and tells of a request."""
     kind, response = classify(error)
-    tells_of_request = response is not None or kind in (ErrorKind.LOST, ErrorKind.TRANSIENT, ErrorKind.REFUSED)
+    tells_of_request = response is not None or kind is not ErrorKind.UNKNOWN
     return tells_of_request and not is_authors_class(type(error))
 
 
-def _has_authors_fields(error: BaseException) -> bool:
-    """Whether the author has chosen what the fields hold. A built-in exception has only a message."""
+def _kept_beside_client(error: BaseException) -> KeptText:
+    """The author chooses what a field holds, but not what a backend repeats. A built-in class has only a message."""
     if is_authors_class(type(error)):
-        return True
-    return is_raised_by_author(error) and package_of(type(error)) != "builtins" and http_response_of(error) is None
+        return "all"
+    if not is_raised_by_author(error) or http_response_of(error) is not None:
+        return "codes"
+    return "words" if package_of(type(error)) == "builtins" else "all"
 
 
 def _names_of(error: BaseException) -> dict[str, Any]:
@@ -124,7 +126,7 @@ def _other_parts(error: BaseException, mask: Mask, *, has_messages: bool) -> dic
     for name, value in _fields_of(error).items():
         if isinstance(value, BaseException):
             if has_messages:
-                inner_mask = replace(mask, only_codes=is_withheld(error))
+                inner_mask = replace(mask, keeps="codes" if is_withheld(error) else "all")
                 inner = _names_of(value) | _plain_parts(value, inner_mask)
                 objects[name] = {"error": inner | {"response": stored_response(value, inner_mask)}}
         elif "stripe.StripeObject" in class_names(value):

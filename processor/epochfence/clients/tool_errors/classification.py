@@ -1,4 +1,4 @@
-"""Classifies an exception by the table. It reads classes and status codes, and never a message.
+"""Classifies an exception by the table. It reads classes and status codes. A message can only add doubt.
 
 1. The outermost error that has a status, or that the table knows, decides, following `__cause__`. The status in an
    author's own class decides only if no cause does.
@@ -20,6 +20,7 @@ from epochfence.clients.tool_errors.authorship import is_authors_class
 from epochfence.clients.tool_errors.responses import (
     HttpResponse,
     http_response_of,
+    method_of,
     smtp_reply_of,
     sqlstate_of,
     values_at,
@@ -86,9 +87,6 @@ def classify(error: BaseException) -> Classification:
         response = http_response_of(cause)
         if kind is ErrorKind.UNKNOWN and response is None:
             continue
-        if kind is ErrorKind.BUG:
-            fallback = Classification(kind)
-            continue
         if _follows_lost_request(cause, kind):
             kind = ErrorKind.LOST
         if response is None or response.has_known_retries or not is_authors_class(type(cause)):
@@ -100,7 +98,13 @@ def classify(error: BaseException) -> Classification:
 def shows_lost_request(error: BaseException) -> bool:
     """Whether the error is LOST, or says nothing itself and was raised while such an error was handled."""
     kinds = (classify(each).kind for each in _chain(error, _earlier))
-    return next((kind for kind in kinds if kind not in (ErrorKind.UNKNOWN, ErrorKind.BUG)), None) is ErrorKind.LOST
+    return next((kind for kind in kinds if kind is not ErrorKind.UNKNOWN), None) is ErrorKind.LOST
+
+
+def shows_lost_write(error: BaseException) -> bool:
+    """Whether the error follows a lost request whose method is known, and is that of a write."""
+    writes = (each for each in _chain(error, _earlier) if method_of(each) in ("POST", "PUT", "PATCH", "DELETE"))
+    return any(classify(each).kind is ErrorKind.LOST for each in writes)
 
 
 def _earlier(error: BaseException) -> BaseException | None:
@@ -151,8 +155,7 @@ def own_kind_of(error: BaseException) -> ErrorKind:
 
 def _kind_by_code(error: BaseException) -> ErrorKind | None:
     if (response := http_response_of(error)) is not None:
-        is_transport_error = not response.has_known_retries and _kind_by_class(error) is ErrorKind.LOST
-        return ErrorKind.LOST if is_transport_error else _kind_of_response(response)
+        return _kind_of_response(response) if response.has_known_retries else _kind_in_unknown_sdk(error, response)
     if package_of(type(error)) == "mcp":
         return table.BY_MCP_CODE.get(next(values_at(error, "error.code"), 0))
     if (reply := smtp_reply_of(error)) is not None:
@@ -170,11 +173,18 @@ def _kind_of_response(response: HttpResponse) -> ErrorKind:
     if response.follows_doubt or (response.hides_retries and kind is ErrorKind.TRANSIENT):
         return ErrorKind.LOST
     is_rate_limit = response.status == HTTPStatus.TOO_MANY_REQUESTS or response.retry_after is not None
-    if kind is ErrorKind.LOST or (is_rate_limit and response.answers_read):
+    return ErrorKind.LOST if is_rate_limit and response.answers_read else kind
+
+
+def _kind_in_unknown_sdk(error: BaseException, response: HttpResponse) -> ErrorKind:
+    """The SDK may have sent the request twice, and this response may be to the second."""
+    kind = _kind_of_response(response)
+    if ErrorKind.LOST in (kind, _kind_by_class(error)):
         return ErrorKind.LOST
-    if response.has_known_retries or (kind is ErrorKind.REFUSED and response.status in table.FAULTS_OF_THE_REQUEST):
-        return kind
-    return ErrorKind.UNKNOWN
+    if kind is not ErrorKind.REFUSED or response.status not in table.FAULTS_OF_THE_REQUEST:
+        return ErrorKind.UNKNOWN
+    reason = f"{error} {response.read_body()}".lower()
+    return ErrorKind.UNKNOWN if any(word in reason for word in table.WORDS_OF_A_CONFLICT) else kind
 
 
 def _kind_by_class(error: BaseException) -> ErrorKind:

@@ -4,6 +4,7 @@ A lost request may have an effect, so how far the word is believed depends on wh
 
 1. A class of the author is always believed.
 2. Another class that the author raises is believed whatever its cause, unless it stands for a lost request itself.
+   A built-in class such as ValueError has many uses, so it is not believed against a lost write.
 3. An error that a library raises is believed unless it, or an error behind it, shows a lost request.
 """
 
@@ -12,10 +13,16 @@ from collections.abc import Callable
 from typing import Any
 
 from epochfence.clients.tool_errors.authorship import is_authors_class, is_raised_by_author, note_declaring_package
-from epochfence.clients.tool_errors.classification import classify, is_refusal, own_kind_of, shows_lost_request
+from epochfence.clients.tool_errors.classification import (
+    classify,
+    is_refusal,
+    own_kind_of,
+    shows_lost_request,
+    shows_lost_write,
+)
 from epochfence.clients.tool_errors.messages import add_advice
 from epochfence.clients.tool_errors.responses import http_response_of
-from epochfence.clients.tool_errors.table import ErrorKind
+from epochfence.clients.tool_errors.table import ErrorKind, package_of
 from epochfence.errors import UsageError
 from epochfence.logger import Log
 
@@ -74,7 +81,8 @@ class NoEffectDeclaration:
         if any(map(is_authors_class, named)):
             return True
         if is_raised_by_author(error) and http_response_of(error) is None:
-            return own_kind_of(error) is not ErrorKind.LOST
+            is_overruled = package_of(type(error)) == "builtins" and shows_lost_write(error)
+            return own_kind_of(error) is not ErrorKind.LOST and not is_overruled
         return not shows_lost_request(error)
 
     def advise_on(self, error: BaseException) -> None:
@@ -97,7 +105,7 @@ class NoEffectDeclaration:
                 message = "is_refusal does not know this error, so its call is in doubt"
                 self._warn_once(message, type(error), _RAISE_YOUR_OWN)
             else:
-                message = f"is_refusal does not cover {response.label} of this SDK, so its call is in doubt"
+                message = f"is_refusal does not cover this {response.label}, so its call is in doubt"
                 self._warn_once(message, type(error), _DECLARE_THE_STATUS)
 
     def _warn_once(self, message: str, error_class: type, advice: str) -> None:

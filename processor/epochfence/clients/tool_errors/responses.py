@@ -14,7 +14,7 @@ from epochfence.clients.tool_errors.table import BY_HTTP_STATUS, OWN_ANSWERS, ST
 
 _STATUS = "status_code status http_status resp.status response.status_code response.status"
 _HEADERS = "response.headers headers resp"
-_METHOD = "response.request.method request.method request_info.method response.http_verb method"
+_METHOD = "response.request.method request.method request_info.method response.http_verb fp._method method"
 _BODY = "response.text body content"
 
 _REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
@@ -94,6 +94,11 @@ def text_at(holder: object, paths: str) -> str:
     return text.decode(errors="replace") if isinstance(text, bytes) else text
 
 
+def method_of(error: BaseException) -> str:
+    """The method of the request, or an empty text if the error does not show it."""
+    return text_at(error, _METHOD).upper()
+
+
 def _of_any_sdk(error: BaseException) -> HttpResponse:
     status = status_in(error)
     if status is None:
@@ -101,7 +106,7 @@ def _of_any_sdk(error: BaseException) -> HttpResponse:
     return HttpResponse(
         status,
         headers=next((value for value in values_at(error, _HEADERS) if hasattr(value, "items")), None),
-        method=text_at(error, _METHOD).upper(),
+        method=method_of(error),
         follows_doubt=_shows_earlier_write(error),
         read_body=lambda: text_at(error, _BODY),
     )
@@ -116,7 +121,8 @@ def _shows_earlier_write(error: BaseException) -> bool:
 
 def _of_grpc(error: Any) -> HttpResponse:
     name = error.code().name
-    return HttpResponse(STATUS_OF_GRPC_CODE.get(name, 500), grpc_code=name, read_body=lambda: error.details())
+    status = STATUS_OF_GRPC_CODE.get(name, 500)
+    return HttpResponse(status, grpc_code=name, service_code=f"grpc.{name}", read_body=lambda: error.details())
 
 
 def _of_aiohttp(error: Any) -> HttpResponse:
@@ -134,9 +140,7 @@ def _of_aiohttp(error: Any) -> HttpResponse:
 
 
 def _of_urllib(error: Any) -> HttpResponse:
-    """`fp` is the response of http.client, which alone knows the method."""
-    method = text_at(error, "fp._method")
-    return replace(_of_any_sdk(error), method=method, read_body=lambda: error.fp.peek().decode(errors="replace"))
+    return replace(_of_any_sdk(error), read_body=lambda: error.fp.peek().decode(errors="replace"))
 
 
 def _of_botocore(error: Any) -> HttpResponse:

@@ -13,11 +13,10 @@ class ErrorKind(Enum):
     LOST = "the backend may have carried the request out, or may still do so"
     TRANSIENT = "the request was not carried out, and a later one may succeed"
     REFUSED = "the request was not carried out, and an equal one would fail too"
-    BUG = "the tool's own code has failed, before or after its request"
     UNKNOWN = "the error says nothing"
 
 
-LOST, TRANSIENT, REFUSED, BUG, UNKNOWN = ErrorKind
+LOST, TRANSIENT, REFUSED, UNKNOWN = ErrorKind
 
 
 def _rows(kind: ErrorKind, packages: str, classes: str) -> dict[str, ErrorKind]:
@@ -28,7 +27,6 @@ BY_CLASS = {
     # Python's library reference: "Built-in Exceptions", socket, ssl and http.client.
     **_rows(LOST, "builtins", "TimeoutError ConnectionError"),
     **_rows(TRANSIENT, "builtins", "ConnectionRefusedError"),
-    **_rows(BUG, "builtins", "KeyError TypeError AttributeError NameError"),
     **_rows(TRANSIENT, "socket", "gaierror"),
     **_rows(LOST, "ssl", "SSLError"),
     **_rows(TRANSIENT, "ssl", "SSLCertVerificationError"),
@@ -87,6 +85,9 @@ FAULTS_OF_THE_REQUEST = frozenset((400, 401, 405, 406, 407, 411, 413, 414, 415, 
 An earlier write explains the others: it has spent the funds (402) or the quota (403, 429), or changed the resource.
 """
 
+WORDS_OF_A_CONFLICT = ("already", "duplicate")
+"""Some APIs answer a duplicate with 400 or 422. GitHub does, and PyGithub sends a POST again after a 5xx."""
+
 STATUS_OF_GRPC_CODE = {
     # The HTTP status with the same meaning for an effect. Any other code counts as 500.
     "INVALID_ARGUMENT": 400,
@@ -124,6 +125,8 @@ BY_SERVICE_CODE = {
     # An earlier request with this key is still being carried out.
     **_rows(LOST, "botocore", "TransactionInProgressException PriorRequestNotComplete"),
     **_rows(LOST, "stripe", "idempotency_key_in_use"),
+    # The client also gives this code for an answer that is too large, after the server has done its work.
+    **_rows(LOST, "grpc", "RESOURCE_EXHAUSTED"),
     # stripe/_api_requestor.py: a rate limit may have status 400.
     **_rows(TRANSIENT, "stripe", "rate_limit"),
 }

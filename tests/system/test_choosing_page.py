@@ -1,0 +1,64 @@
+"""The tools of the guide to the options, as the page has them, against a server on loopback."""
+
+import pytest
+
+from epochfence.agents import Fence, NotDone
+from tests.support.logs.file_log import end_processors
+from tests.support.processes.tutorial import blocks
+from tests.support.processes.verbs import ROOT
+from tests.support.servers.planned_http import answer
+from tests.support.servers.planned_http import serve as serve
+
+
+@pytest.fixture
+def call(serve, monkeypatch, tmp_path):
+    """Calls a tool of the page in a step. A repeated step runs the tool again only if it has had no effect."""
+    for name, value in {"SHIPPING_URL": serve(), "GITHUB_API_URL": serve(), "GITHUB_TOKEN": "dummy"}.items():
+        monkeypatch.setenv(name, value)
+    page = {"__name__": "page"}
+    exec("\n".join(blocks((ROOT / "docs/guides/choosing.md").read_text("utf-8"), "python")), page)
+
+    def in_step(conversation, name, *args):
+        with fence.step(conversation, step=1, tool_call_id="a"):
+            return page[name](*args)
+
+    tools = [page[name] for name in ("report", "order_pickup", "print_labels")]
+    try:
+        with page["client"], Fence.start(tools, connection=f"file:{tmp_path}/log") as fence:
+            yield in_step
+    finally:
+        end_processors(tmp_path / "log")
+
+
+def test_the_predicate_covers_a_missing_repository_and_the_sdk_sends_once(serve, call):
+    from github import GithubException
+
+    serve(answer(404, {"message": "Not Found"}), answer(502, {}), answer(201, {"number": 7, "url": "/issues/7"}))
+    with pytest.raises(GithubException):
+        call("missing", "report", "shop/odrers", "late")
+    with pytest.raises(NotDone, match="not known"):
+        call("lost", "report", "shop/orders", "late")
+    assert call("healthy", "report", "shop/orders", "late") == 7
+
+
+def test_only_the_named_error_in_an_answer_is_a_refusal(serve, call):
+    invalid = {"errors": ["invalid_address"]}
+    serve(answer(200, invalid), answer(200, {"id": 1}), answer(200, {"errors": ["internal"]}))
+    assert [call("repeated", "order_pickup", "depot") for _ in range(3)] == [invalid, {"id": 1}, {"id": 1}]
+    with pytest.raises(NotDone, match="not known"):
+        call("failed", "order_pickup", "depot")
+
+
+@pytest.mark.parametrize("fault", [answer(429), answer(404), "cut"])
+def test_a_failed_poll_finds_the_same_job(serve, call, fault):
+    jobs = set()
+
+    def accept(request):
+        jobs.add(request.headers["Idempotency-Key"])
+        return answer(202, {"id": 1, "status": "queued"})
+
+    serve(answer(422, "too many"), accept, fault, accept, answer(200, {"id": 1, "status": "done"}))
+    with pytest.raises(Exception, match="too many") as raised:
+        call("rejected", "print_labels", 1000)
+    assert raised.typename == "RejectedError"
+    assert (call("accepted", "print_labels", 3)["status"], len(jobs)) == ("done", 1)

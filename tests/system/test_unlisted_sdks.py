@@ -1,0 +1,153 @@
+"""SDKs whose retries the table does not know, each the real client against a server on loopback."""
+
+import asyncio
+import re
+from functools import partial
+
+import pytest
+
+from epochfence.agents import NotDone, fenced, is_refusal
+from epochfence.audit.search import find
+from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
+from epochfence.clients.tool_errors.messages import reason_of
+from epochfence.clients.tool_errors.table import LOST, REFUSED, UNKNOWN
+from tests.support.logs.shop import scene
+from tests.support.servers.planned_http import answer, kind_of, raised_by
+from tests.support.servers.planned_http import serve as serve
+from tests.support.servers.sdk_clients import TOKEN, github, google, grpc_service, kubernetes, rejection, twilio
+
+each_sdk = pytest.mark.parametrize("sdk", [twilio, google, partial(github, retry=0), kubernetes])
+
+
+def is_covered_by_its_class(error):
+    return NoEffectDeclaration("tool", (type(error),)).covers(error)
+
+
+@each_sdk
+def test_only_a_status_that_no_earlier_write_explains_is_a_refusal(serve, sdk):
+    send = sdk(serve())
+    kinds = {REFUSED: (400, 401, 422), UNKNOWN: (402, 403, 404, 409, 412, 429), LOST: (408, 500, 504)}
+    for kind, statuses in kinds.items():
+        for status in statuses:
+            serve(answer(status, rejection(status)))
+            error = raised_by(send)
+            assert classify(error).kind is kind, status
+            assert is_covered_by_its_class(error) == classify(error).has_reason == (kind is not LOST), status
+            assert "the date is in the past" in reason_of(error)
+
+
+@pytest.mark.parametrize("sdk", [twilio, google, github, kubernetes])
+def test_a_failed_reconnect_does_not_hide_the_first_request(serve, sdk):
+    assert kind_of(sdk(serve("crash"))) is LOST
+
+
+def test_a_validation_error_about_the_sdks_own_first_request_stays_in_doubt(serve):
+    duplicate = answer(422, {"message": "Validation Failed", "errors": [{"code": "already_exists"}]})
+    assert kind_of(github(serve(answer(502), duplicate))) is UNKNOWN
+
+
+def test_the_codes_of_grpc():
+    kinds = {
+        REFUSED: "INVALID_ARGUMENT UNAUTHENTICATED",
+        UNKNOWN: "NOT_FOUND ALREADY_EXISTS ABORTED FAILED_PRECONDITION OUT_OF_RANGE PERMISSION_DENIED",
+        LOST: "UNAVAILABLE DEADLINE_EXCEEDED CANCELLED INTERNAL UNKNOWN DATA_LOSS",
+    }
+    with grpc_service(lambda code: (code, "too late")) as (send, _):
+        for kind, codes in kinds.items():
+            for code in codes.split():
+                error = raised_by(send, code)
+                assert (classify(error).kind, reason_of(error)) == (kind, f"gRPC {code}: too late")
+                assert is_covered_by_its_class(error) == (kind is not LOST)
+
+
+def test_an_answer_that_is_too_large_for_grpc_follows_its_effect():
+    with grpc_service(lambda _: ("OK", "x" * 5_000_000)) as (send, _):
+        assert not is_covered_by_its_class(raised_by(send))
+
+
+class Orders:
+    """Every fifth order is invalid. The answer to order 99 is lost behind a gateway."""
+
+    def __init__(self):
+        self.requests, self.stored = [], []
+
+    def take(self, text):
+        order = int(re.search(r"order(\d+)", text)[1])
+        self.requests.append(order)
+        if order % 5 == 0:
+            return 422 if order % 2 else 400
+        self.stored.append(order)
+        return 504 if order == 99 else 201
+
+    def over_http(self, request):
+        status = self.take(request.body.decode())
+        body = {"url": "/orders/1"} if status == 201 else rejection(status)
+        return answer(status, body, Set_Cookie=f"session={TOKEN}")
+
+    def over_grpc(self, text):
+        return {201: "OK", 504: "UNAVAILABLE"}.get(self.take(text), "INVALID_ARGUMENT"), "the date is in the past"
+
+
+@pytest.fixture(params=[twilio, google, github, kubernetes, grpc_service])
+def backend(request, serve):
+    """The orders, and the function that sends one."""
+    orders = Orders()
+    if request.param is grpc_service:
+        with grpc_service(orders.over_grpc) as (send, _):
+            yield orders, send
+    else:
+        yield orders, request.param(serve(orders.over_http))
+
+
+@pytest.mark.parametrize("in_doubt", ["undo", "finish"])
+@scene
+async def test_an_ordinary_day_has_no_false_alert_and_no_wait(shop, backend, in_doubt):
+    """The requests block the event loop, so virtual time counts only the fence's waits."""
+    orders, send = backend
+    alerts, done = [], []
+    now = asyncio.get_running_loop().time
+
+    @fenced(undo=None, in_doubt=in_doubt, no_effect=is_refusal)
+    async def place(order: int) -> int:
+        send(f"order{order}")
+        return order
+
+    fence = await shop.open(place, on_attention=alerts.append)
+    for order in range(40):
+        began = now()
+        if order % 5:
+            done.append(await shop.ask(fence, place, order))
+        else:
+            with pytest.raises(Exception, match="the date is in the past"):
+                await shop.ask(fence, place, order)
+        assert now() - began < 0.5
+    await asyncio.sleep(300)
+    assert (orders.requests, orders.stored, alerts) == (list(range(40)), done, [])
+
+    assert isinstance(await shop.ask(fence, place, 99), NotDone)
+    await asyncio.sleep(300)
+    assert len(alerts) == 1
+    assert not find(shop.cluster, TOKEN).stories
+
+
+def test_a_frameworks_wrapper_around_a_timeout_is_not_the_authors_word():
+    from fastmcp import Client, FastMCP
+    from pydantic_ai import ModelRetry
+    from pydantic_ai.mcp import MCPToolset
+
+    server = FastMCP()
+
+    @server.tool
+    async def book() -> None:
+        await asyncio.Event().wait()
+
+    async def call():
+        client = Client(server)
+        client.call_tool = partial(client.call_tool, timeout=0.1)
+        async with MCPToolset(client) as toolset:
+            await toolset.direct_call_tool("book", {})
+
+    error = raised_by(asyncio.run, call())
+    assert isinstance(error, ModelRetry)
+    assert not is_covered_by_its_class(error)
