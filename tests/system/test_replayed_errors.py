@@ -17,7 +17,7 @@ from tests.support.releases.earlier_version import unpack_commit
 from tests.support.servers import planned_http, sdk_clients
 from tests.support.servers.planned_http import answer, raised_by
 from tests.support.servers.planned_http import serve as serve
-from tests.support.servers.sdk_clients import TOKEN, grpc_service, rejection
+from tests.support.servers.sdk_clients import TOKEN, grpc_service, rejection, slack
 
 
 def plain(send):
@@ -35,14 +35,6 @@ def openai(url):
     import openai
 
     return openai.OpenAI(base_url=url, api_key=TOKEN).models.list
-
-
-def slack(url):
-    from slack_sdk import WebClient
-
-    client = WebClient(TOKEN, base_url=url)
-    client.proxy = None
-    return partial(client.chat_postMessage, channel="orders", text="hello")
 
 
 def dynamodb(url):

@@ -137,6 +137,7 @@ def test_a_tls_handshake_that_times_out_has_sent_nothing(serve, send):
 def test_of_the_refusals_of_a_read_only_a_rate_limit_is_in_doubt(serve, read):
     assert kind_of(read, serve(answer(429))) is LOST
     assert kind_of(read, serve(answer(403, Retry_After=1))) is LOST
+    assert classify(raised_by(read, serve(answer(429, Retry_After=1)))).is_rate_limit
     assert kind_of(read, serve(answer(404))) is REFUSED
 
 

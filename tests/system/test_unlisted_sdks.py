@@ -2,6 +2,8 @@
 
 import asyncio
 import re
+import socket
+import threading
 from functools import partial
 
 import pytest
@@ -15,7 +17,7 @@ from epochfence.clients.tool_errors.table import LOST, REFUSED, UNKNOWN
 from tests.support.logs.shop import scene
 from tests.support.servers.planned_http import answer, kind_of, raised_by
 from tests.support.servers.planned_http import serve as serve
-from tests.support.servers.sdk_clients import TOKEN, github, google, grpc_service, kubernetes, rejection, twilio
+from tests.support.servers.sdk_clients import TOKEN, github, google, grpc_service, kubernetes, rejection, slack, twilio
 
 each_sdk = pytest.mark.parametrize("sdk", [twilio, google, partial(github, retry=0), kubernetes])
 
@@ -37,9 +39,35 @@ def test_only_a_status_that_no_earlier_write_explains_is_a_refusal(serve, sdk):
             assert "the date is in the past" in reason_of(error)
 
 
-@pytest.mark.parametrize("sdk", [twilio, google, github, kubernetes])
+@pytest.mark.parametrize("sdk", [twilio, google, github, kubernetes, slack])
 def test_a_failed_reconnect_does_not_hide_the_first_request(serve, sdk):
     assert kind_of(sdk(serve("crash"))) is LOST
+
+
+@pytest.mark.parametrize("sdk", [twilio, google, partial(github, retry=0), partial(slack, retry_handlers=[])])
+def test_a_first_failure_to_connect_has_sent_nothing(serve, sdk):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        assert is_refusal(raised_by(sdk(f"http://127.0.0.1:{closed.getsockname()[1]}")))
+
+
+def test_a_failed_reconnect_of_redis_does_not_hide_the_first_command():
+    from redis import Redis
+    from redis.backoff import NoBackoff
+    from redis.retry import Retry
+
+    server = socket.create_server(("127.0.0.1", 0))
+
+    def take_and_leave():
+        with server.accept()[0] as connection, server, connection.makefile("rb") as lines:
+            for line in lines:
+                if line.startswith(b"INCR"):
+                    return
+                if line.startswith(b"CLIENT"):
+                    connection.sendall(b"+OK\r\n")
+
+    threading.Thread(target=take_and_leave, daemon=True).start()
+    assert kind_of(Redis(*server.getsockname(), protocol=2, retry=Retry(NoBackoff(), 2)).incr, "orders") is LOST
 
 
 def test_a_validation_error_about_the_sdks_own_first_request_stays_in_doubt(serve):

@@ -41,6 +41,14 @@ def kubernetes(url):
     return lambda text="": api.create_namespaced_config_map("shop", {"data": {"text": text}})
 
 
+def slack(url, **options):
+    from slack_sdk import WebClient
+
+    client = WebClient(TOKEN, base_url=url, **options)
+    client.proxy = None
+    return lambda text="hello": client.chat_postMessage(channel="orders", text=text)
+
+
 def rejection(status, message="the date is in the past", **more):
     """A body that each of these SDKs can read."""
     error = {"message": message, "code": "too_late", "type": "invalid_request_error"}

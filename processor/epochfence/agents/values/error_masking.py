@@ -19,7 +19,7 @@ _MASK = "***"
 _HARMLESS_HEADER = re.compile(r"content-type|retry-after|etag|status|.*rate-?limit.*|.*request-?id", re.IGNORECASE)
 _CODE = re.compile(r"[A-Za-z_.]{0,48}|\d[\dA-Z]{1,4}")
 """As in `card_declined`, `ConditionalCheckFailedException` and `23505`."""
-_WORD = re.compile(r"\W{0,4}(?:[A-Za-z_.']{0,48}|\d\d?)\W{0,4}")
+_WORD = re.compile(r"\W{0,4}(?:[A-Z]?[a-z_.'-]{0,48}|[A-Z_]{1,48}|\d\d?)\W{0,4}")
 _SHORTEST_SECRET = 4
 _FRAGMENT = 8
 """A secret may be cut, so this many of its characters in a row count as the secret."""

@@ -20,11 +20,11 @@ from epochfence.clients.tool_errors.authorship import is_authors_class
 from epochfence.clients.tool_errors.responses import (
     HttpResponse,
     http_response_of,
+    may_follow_resend,
     method_of,
     smtp_reply_of,
     sqlstate_of,
     values_at,
-    was_resent_by_urllib3,
 )
 from epochfence.clients.tool_errors.table import ErrorKind, class_names, package_of
 
@@ -44,6 +44,11 @@ class Classification(NamedTuple):
     def is_conflict(self) -> bool:
         """Whether the status is 409, which a retry also gets while an earlier request has its key."""
         return self.response is not None and self.response.status == HTTPStatus.CONFLICT
+
+    @property
+    def is_rate_limit(self) -> bool:
+        """Whether the backend has refused the last request, a read or a write, and names a time for another."""
+        return self.has_reason and not self.is_conflict and self.retry_after_ms(0) is not None
 
     @property
     def has_reason(self) -> bool:
@@ -188,8 +193,13 @@ def _kind_in_unknown_sdk(error: BaseException, response: HttpResponse) -> ErrorK
 
 
 def _kind_by_class(error: BaseException) -> ErrorKind:
+    kind = _row_of_class(error)
+    return ErrorKind.LOST if kind is ErrorKind.TRANSIENT and may_follow_resend(error) else kind
+
+
+def _row_of_class(error: BaseException) -> ErrorKind:
     names = class_names(error)
-    if not table.WRAPPERS.isdisjoint(names) and not was_resent_by_urllib3(error):
+    if not table.WRAPPERS.isdisjoint(names):
         parts = (getattr(error, "reason", None), *error.args, error.__cause__)
         wrapped = next((part for part in parts if isinstance(part, BaseException)), None)
         if wrapped is not None and own_kind_of(wrapped) is ErrorKind.TRANSIENT:

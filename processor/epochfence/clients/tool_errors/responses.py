@@ -183,12 +183,16 @@ _KNOWN_RETRIES: dict[str, Callable[[Any], HttpResponse]] = {
 }
 
 
-def was_resent_by_urllib3(error: BaseException) -> bool:
-    """connectionpool.py retries by recursion. Its MaxRetryError has only the last reason, and no other trace."""
-    if "urllib3.MaxRetryError" not in class_names(error):
-        return False
-    names = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return names.count("HTTPConnectionPool.urlopen") != 1
+def may_follow_resend(error: BaseException) -> bool:
+    """Whether a library may have sent the request before this failure to connect. Only the traceback shows that.
+
+    urllib3's connectionpool.py retries by recursion. slack_sdk's base_client.py retries in a loop, by default.
+    """
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if "urllib3.MaxRetryError" in class_names(error):
+        return [frame.f_code.co_qualname for frame in frames].count("HTTPConnectionPool.urlopen") != 1
+    of_slack = [frame for frame in frames if str(frame.f_globals.get("__name__")).startswith("slack_sdk.")]
+    return any(getattr(frame.f_locals.get("retry_state"), "current_attempt", 0) for frame in of_slack)
 
 
 def sqlstate_of(error: BaseException) -> str:

@@ -57,6 +57,9 @@ BY_CLASS = {
     # openai/_base_client.py and tenacity/__init__.py: the cause is only the last of several requests.
     **_rows(LOST, "openai anthropic", "APIConnectionError"),
     **_rows(LOST, "tenacity", "RetryError"),
+    # redis/retry.py: it sends a command again by default, and raises only the last error.
+    **_rows(LOST, "redis", "ConnectionError TimeoutError"),
+    **_rows(UNKNOWN, "redis", "AuthenticationError"),
     # smtplib.py: `getreply` turns a timeout and a reset into SMTPServerDisconnected.
     **_rows(LOST, "smtplib", "SMTPServerDisconnected SMTPResponseException"),
     **_rows(REFUSED, "smtplib", "SMTPNotSupportedError"),
