@@ -96,3 +96,19 @@ async def test_the_model_reads_why_an_unknown_sdk_was_refused_although_the_doubt
     heard = await shop.ask(await shop.open(text), text)
     assert not heard.is_without_effect
     assert "no such sender" in str(heard)
+
+
+@scene
+async def test_a_reason_is_masked_beside_an_argument_that_contains_itself(shop):
+    from pydantic_ai import RunContext
+    from pydantic_ai.usage import RunUsage
+
+    deps = {"token": SecretStr("hunter22")}
+    deps["self"] = deps
+
+    @fenced(undo=None)
+    async def text(context: RunContext) -> None:
+        raise ConnectionRefusedError("no way for hunter22")
+
+    heard = await shop.ask(await shop.open(text), text, RunContext(deps=deps, model=None, usage=RunUsage()))
+    assert "no way for ***" in str(heard)

@@ -20,6 +20,7 @@ from epochfence.wire.jsonl import canonical_json
 
 _MASK = "**********"
 _PLAIN = (str, int, float, bool, type(None))
+_OF_THE_PROGRAM = ("deps", "context", "config", "state")
 _SHORTEST_SECRET = 4
 _SORTED = json.JSONEncoder(sort_keys=True)
 
@@ -224,7 +225,12 @@ class Given:
     def masked(self, text: str) -> str:
         """A text for a model, without the unlogged values that it contains as they are. This is not for the log."""
         values = {**self.values, **self.values.nested}
-        hidden = [*(values.get(name) for name in self.tool.unlogged), *secrets_in(dict(self.values))]
+        # A framework's context reaches its whole run, so only the program's own parts of it are searched.
+        searched = [
+            [getattr(value, name, None) for name in _OF_THE_PROGRAM] if is_context(value) else value
+            for value in self.values.values()
+        ]
+        hidden = [*(values.get(name) for name in self.tool.unlogged), *secrets_in(searched)]
         for part in sorted(_texts_in(hidden), key=len, reverse=True):
             if len(part) >= _SHORTEST_SECRET:
                 text = text.replace(part, "***")

@@ -69,16 +69,18 @@ class StoredValue(NamedTuple):
     kind: str | None = None
 
 
-def secrets_in(value: Any) -> Iterator[Any]:
-    """The values of all secrets within a value."""
+def secrets_in(value: Any, around: tuple[int, ...] = ()) -> Iterator[Any]:
+    """The values of all secrets within a value. `around` has the ids of its containers, which it may refer to."""
+    if id(value) in around:
+        return
     if is_secret(value):
         yield value.get_secret_value()
     elif (parts := value if isinstance(value, dict) else parts_of(value)) is not None:
         for name in sorted(parts, key=str):
-            yield from secrets_in(parts[name])
+            yield from secrets_in(parts[name], (*around, id(value)))
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from secrets_in(item)
+            yield from secrets_in(item, (*around, id(value)))
 
 
 def packed(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
