@@ -148,6 +148,7 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	  $(BIN)/python -m tests.support.replicas.finishing --second $$second --every 31 || exit; \
 	done
 	@$(BIN)/python -m tests.support.black_box
+	@$(BIN)/python -m tests.support.black_box --reused-ids
 
 seeds: setup ## Run the deterministic simulation with fault injection: 5,000 seeds in a few minutes (SEEDS=100)
 	@$(BIN)/python -m tests.support.seeded --seeds $(or $(SEEDS),5000)

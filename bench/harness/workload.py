@@ -170,8 +170,9 @@ def fenced_story(
             request(f"resource/order/{lane}", ledgers.APPEND, f'{{"call":["{call_id}",{number}],"below":null}}'),
             request(f"start/{call_id}@{number}", ledgers.APPEND, f'{{"claims":{{"order/{lane}":{{"below":null}}}}}}'),
         ]
+    key = f"{call_id}@{chance.getrandbits(56)}"
     call = ToolCall(
-        f"run within 2000 ms/{new_id()}", call_id, "reserve_seat", body, "", 30_000, Policy.COMPENSATE,
+        f"run within 2000 ms/{new_id()}", call_id, "reserve_seat", body, key, 30_000, Policy.COMPENSATE,
         Orphans.COMPENSATE, 8, "agent", "agent", now_ms, labels,
     )  # fmt: skip
 

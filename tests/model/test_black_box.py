@@ -7,7 +7,7 @@ import pytest
 from tests.support.black_box.backend import Backend
 from tests.support.black_box.history import History
 from tests.support.black_box.plan import COMBINATIONS, Plan
-from tests.support.black_box.play import play
+from tests.support.black_box.play import play, play_reused_ids
 
 
 @pytest.mark.parametrize("first", range(0, 200, 20))
@@ -50,3 +50,20 @@ async def undoes_everything(backend, *_):
 def test_the_judge_notices(fault, kind):
     with fault:
         assert any(kind in dict(play(seed).faults) for seed in range(100))
+
+
+def test_reused_ids_merge_no_requests():
+    assert {seed: faults for seed in range(100) if (faults := play_reused_ids(seed).faults)} == {}
+
+
+@pytest.mark.parametrize(
+    ("rule", "answer", "kind"),
+    [
+        ("used_keys.has_earlier_effect", False, "undo of another call's effect"),
+        ("opening_event._idempotency_key", "", "undo of another call's effect"),
+        ("lifecycle.find_conflict", None, "dropped untold"),
+    ],
+)
+def test_each_rule_for_reused_ids_is_needed(rule, answer, kind):
+    with mock.patch(f"epochfence.calls.{rule}", return_value=answer):
+        assert any(kind in dict(play_reused_ids(seed).faults) for seed in range(300))

@@ -9,8 +9,11 @@ from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog
 from epochfence.errors import ClusterError
+from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, KeyUse
+
+log = Log()
 
 KEEP_MS = 30 * 24 * 3600 * 1000
 WHY_NOT_UNDONE = "an expired call had the same key and UUID, and the undo could remove its effect"
@@ -26,6 +29,11 @@ async def record_start(calls: CallLog, call: CallRef) -> bool:
     newest = await ledger.newest(head)
     if newest is not None and newest.entry.is_other_than(call):
         use = newest.entry
+        log.warning(
+            "a tool runs again for an expired key, with the same UUID. Its backend may drop the request or repeat it",
+            call_id=call.call_id,
+            what_to_do="if the effect may recur, put its period into the key. Otherwise raise retention_ms",
+        )
     await ledger.append(use, keep_ms=KEEP_MS)
     return use.is_other_than(call)
 

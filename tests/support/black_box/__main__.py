@@ -5,7 +5,7 @@ import gc
 import sys
 from collections import Counter
 
-from tests.support.black_box.play import play
+from tests.support.black_box.play import play, play_reused_ids
 
 
 def main() -> int:
@@ -13,9 +13,11 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=5_000, help="the number of seeds")
     parser.add_argument("--show", type=int, metavar="SEED")
+    parser.add_argument("--reused-ids", action="store_true", help="draw expiry, a second log and conflicting keys")
     options = parser.parse_args()
+    scenario_of = play_reused_ids if options.reused_ids else play
     if options.show is not None:
-        scenario = play(options.show)
+        scenario = scenario_of(options.show)
         print(scenario.plan, *scenario.trace, *scenario.faults, sep="\n")
         return int(bool(scenario.faults))
     gc.freeze()  # the collector need not visit the imported modules
@@ -24,7 +26,7 @@ def main() -> int:
     failed = 0
     alerted = 0
     for seed in range(options.first, options.first + options.seeds):
-        scenario = play(seed)
+        scenario = scenario_of(seed)
         alerted += bool(scenario.alerts)
         if scenario.faults:
             failed += 1

@@ -12,8 +12,8 @@ from tests.support.replicas.machines import outside
 _FAULTS = ["slow", "slow", "request lost", "answer lost", "answer lost", "lands late", "lands late", 422, 429]
 
 
-def _status_error(status):
-    request = httpx.Request("POST", "http://127.0.0.1/records")
+def _status_error(status, method="POST"):
+    request = httpx.Request(method, "http://127.0.0.1/records")
     response = httpx.Response(status, request=request, headers={"Retry-After": "2"} if status == 429 else {})
     return httpx.HTTPStatusError(str(status), request=request, response=response)
 
@@ -32,7 +32,7 @@ class Backend:
     def records(self):
         return [record for row in self.rows.values() for record in row]
 
-    async def create(self, row, record, *, honours_key, lands_by_s):
+    async def create(self, row, record, *, honours_key, lands_by_s, reads_back):
         chance = self._chance
         fate = chance.choice(_FAULTS) if chance.random() < self._plan.fault_rate else "healthy"
         if honours_key and record["key"] in self._keys_in_use and chance.random() < 0.6:
@@ -50,7 +50,10 @@ class Backend:
         if fate == "slow":
             await asyncio.sleep(chance.choice([TIMEOUT_S + 1, TIMEOUT_S + SETTLE_S + 5, 40]))
         if fate in ("healthy", "slow"):
-            return await landing
+            landed = await landing
+            if reads_back and chance.random() < 0.5:
+                raise _status_error(404, "GET")
+            return landed
         await asyncio.sleep(chance.choice([0, 1, TIMEOUT_S - 0.5, TIMEOUT_S + 2]))
         raise httpx.ReadTimeout("no answer")
 

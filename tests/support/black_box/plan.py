@@ -107,6 +107,10 @@ class Plan:
         self.is_impatient = chance.random() < 0.5
         """Whether the model also asks again if the fence's message forbids it."""
         self._sharpen()
+        self.undo_slots = chance.choice([1, 2, 64])
+        self.max_attempts = chance.choice([None, None, None, 1, 2])
+        self.reads_back = not self.is_calm and chance.random() < 0.2
+        """Whether a tool without a declared refusal may get a 404 after its write."""
 
     def _options(self):
         likely = {"undo": True} | _LIKELY_OPTIONS.get(self._focus, {})

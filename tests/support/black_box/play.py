@@ -13,6 +13,7 @@ from unittest import mock
 
 from epochfence.agents import Fence, NotDone
 from epochfence.calls import UnknownConversationError
+from epochfence.calls.undoing import compensation
 from epochfence.clients.attention import with_all_clear
 from epochfence.testing import MemoryCluster
 from tests.support.black_box.backend import Backend
@@ -20,6 +21,7 @@ from tests.support.black_box.history import DONE, History
 from tests.support.black_box.judge import Judge
 from tests.support.black_box.plan import Plan, Turn
 from tests.support.black_box.replica import Replica
+from tests.support.black_box.reused_ids import ReusedIds
 from tests.support.replicas.machines import Machine, MachinesLoop, outside
 
 _PATIENCE_S = 2_000
@@ -34,7 +36,17 @@ class AbortError(Exception):
 
 def play(seed):
     """The finished scenario, with its `faults` and its `trace`. The same for the same seed."""
-    scenario = Scenario(Plan(seed))
+    plan = Plan(seed)
+    with mock.patch.object(compensation, "_UNDOS_OF_A_TOOL", plan.undo_slots):
+        return _played(Scenario(plan), seed)
+
+
+def play_reused_ids(seed):
+    """As `play`, for the seed's second scenario."""
+    return _played(ReusedIds(seed), seed)
+
+
+def _played(scenario, seed):
     random.seed(seed)  # for the jitter of backoffs
     logging.disable(logging.CRITICAL)
     try:

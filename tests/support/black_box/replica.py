@@ -62,6 +62,7 @@ class Replica:
         return fenced(
             timeout=TIMEOUT_S,
             settle=SETTLE_S,
+            max_attempts=self._plan.max_attempts,
             in_doubt=options.in_doubt,
             idempotent=options.idempotent,
             undo=undo if options.undo else None,
@@ -85,7 +86,12 @@ class Replica:
         heartbeat = loop.call_later(TIMEOUT_S - 1, call.heartbeat)
         try:
             return await self._send(
-                self._backend.create, self._row(job), record, honours_key=options.idempotent, lands_by_s=lands_by_s
+                self._backend.create,
+                self._row(job),
+                record,
+                honours_key=options.idempotent,
+                lands_by_s=lands_by_s,
+                reads_back=self._plan.reads_back and not options.refusal,
             )
         except httpx.HTTPStatusError as error:
             if options.refusal == "refused":

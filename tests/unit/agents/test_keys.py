@@ -75,11 +75,8 @@ async def test_a_model_reads_that_its_call_did_not_run_and_nothing_of_the_other(
     assert ("did not run" in told, "differ: to." in told, "ada@" in told) == (True, True, False)
     assert (await first, mail.addresses) == ("sent to ada@", ["ada@"])
 
-    lost_history = [{"role": "user", "content": "Send it"}]
-    await ToolLoop(fence, "of bob", lost_history, [send]).restore()
-    assert len(lost_history) == 1
     await fence.rollback("of ada")
-    assert mail.addresses == []
+    assert (mail.addresses, (await fence.missed("of bob")).text) == ([], "")
 
 
 @pytest.mark.parametrize("error", [PermissionError(), ConnectionResetError(), None])
@@ -104,9 +101,8 @@ async def test_equal_calls_in_other_forms_are_no_conflict(shop):
     answers = [await send(7, "ada@"), await send("7", "ada@", copies=1.0)]
     answers.append(await model_calls(fence, send, "chat", to="ada@", order=7, copies=1))
     assert answers == ["sent to ada@"] * 3
-    lost_history = [{"role": "user", "content": "Send it"}]
-    await ToolLoop(fence, "chat", lost_history, [send]).restore()
-    assert "sent to ada@" in str(lost_history)
+    await fence.undo("key/send/7")
+    assert "taken back" in (await fence.missed("chat")).text
 
 
 @scene
@@ -202,7 +198,7 @@ async def test_equal_steps_on_two_logs_have_different_uuids(shop, in_doubt):
 @both_modes
 @pytest.mark.parametrize("how", ["fails", "is rolled back", "is refused first"])
 @scene(retention_ms=DAY_MS)
-async def test_the_undo_of_an_expired_keys_repeat_is_escalated(shop, in_doubt, how):
+async def test_the_undo_of_an_expired_keys_repeat_is_escalated(shop, in_doubt, how, caplog):
     mail, alerts = Mail(), []
     fence = await shop.open(send := mail.tool(in_doubt=in_doubt), on_attention=alerts.append)
     await send(7, "ada@")
@@ -220,6 +216,7 @@ async def test_the_undo_of_an_expired_keys_repeat_is_escalated(shop, in_doubt, h
     assert (mail.addresses, len(set(mail.uuids)), len(mail.uuids) > 1) == (["ada@"], 1, True)
     assert ["same key" in alert.cause for alert in alerts] == [True]
     assert "being undone" not in str(heard)
+    assert "runs again for an expired key" in caplog.text
 
 
 @pytest.mark.parametrize("error", [PermissionError(), ConnectionResetError()])

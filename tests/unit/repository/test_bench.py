@@ -116,7 +116,16 @@ def test_the_fenced_calls_have_the_events_that_a_fence_sends(tmp_path: Path) -> 
             return (type(event).__name__,)
         entry = json.loads(event.arguments) if is_request(event) else {}
         kind = event.call_id.split("/")[is_request(event)]
-        return kind, event.tool, event.orphans, event.max_epochs, event.idempotency_key, *event.labels, *entry
+        has_own_key = event.idempotency_key.startswith(f"{event.call_id}@")
+        return (
+            kind,
+            event.tool,
+            event.orphans,
+            event.max_epochs,
+            has_own_key or event.idempotency_key,
+            *event.labels,
+            *entry,
+        )
 
     asyncio.run(call_once())
     log = LogFile(tmp_path / "log")

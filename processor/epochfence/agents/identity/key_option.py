@@ -28,7 +28,7 @@ def key_function(option: KeyOption | None) -> OfArguments | None:
     """The option as a function. Raises UsageError."""
     if option is None or callable(option):
         return option
-    names = option if isinstance(option, tuple) else (option,)
+    names: tuple[Any, ...] = option if isinstance(option, tuple) else (option,)
     if not names or not all(isinstance(name, str) and name for name in names):
         raise UsageError(f"key is {option!r:.60}: it must be a parameter's name, a tuple of names, or a function")
     return NamedKey(names, is_tuple=isinstance(option, tuple))

@@ -23,7 +23,6 @@ from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, end_of, records_messages, warn_of_outcome, with_message
 from epochfence.clients.tool_errors.classification import classify
-from epochfence.clients.tool_errors.table import ErrorKind
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.remarks import ERROR
@@ -144,7 +143,7 @@ class Attempt:
             verdict_of(error, is_declared=isinstance(error, NoEffect), follows_doubt=self._follows_doubt),
             is_retry=self._is_retry,
             is_last=not self._call.tool.has_attempt_after(self._requests),
-            can_wait_out_rate_limit=can_wait and classified.kind is ErrorKind.TRANSIENT,
+            can_wait_out_rate_limit=can_wait and classified.is_rate_limit,
             can_wait_out_lag=can_repeat and may_be_lagging_read(error),
             is_dead_end=isinstance(error, NoBodyError) or is_caused_by(error, self._running.run.dead_inner),
         )

@@ -75,6 +75,8 @@ class RetryLoop:
         self._before: bytes | None = None
         self._newest_try: Attempt | None = None
         self._try_at_ms = 0
+        self._has_overtaken = False
+        """Whether this caller has begun an attempt beside that of another process, which may still answer."""
         self._has_answer = False
         self._is_cancelled = False
         self._pause: TimeLimit | None = None
@@ -289,6 +291,7 @@ class RetryLoop:
             return
         taken = await Lease(self._call.calls, self._call.ledger, self.run).take_next(self._reading)
         if taken is not None:
+            self._has_overtaken |= self._call.calls.now_ms() < rules.lease_end_ms(self._reading.tries)
             self._reading = taken
             self.run.apply(RunEvent.ENTERED)
             self._spawn_try(self._try(taken.tries.begun, is_retry=is_retry))
@@ -346,7 +349,8 @@ class RetryLoop:
         self._try_at_ms = attempt.try_at_ms
         if reaction is not Reaction.GO_ON:
             self._may_try = False
-        if reaction is Reaction.LEAVE:
+        awaits_other_attempt = self._has_overtaken and not self._call.tool.has_attempt_after(number)
+        if reaction is Reaction.LEAVE and not awaits_other_attempt:
             self.stop_waiting()
 
     def _running_call(self, number: int) -> RunningCall:
