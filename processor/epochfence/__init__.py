@@ -15,6 +15,6 @@ else:
     __getattr__, __dir__ = import_when_used(__name__, {"agents": "Fence fenced", "clients": "connect"})
 
 __all__ = ["Fence", "connect", "fenced"]
-__version__ = "0.5.0"
+__version__ = "0.6.0.dev0"
 
 keep_earlier_names()

@@ -29,6 +29,8 @@ class Correction(NamedTuple):
 
 
 CORRECTIONS = [
+    # This undo raises without a result. A lookup answers only for a whole call, so it cannot rule out a part.
+    Correction("0.4.0", "undo_needs_result/.*/finish/422", {Loss.ALERT}, "is undone, not closed as absent"),
     # These requests did nothing, but the same errors come after a write.
     Correction(
         "0.4.0",
@@ -53,5 +55,37 @@ CORRECTIONS = [
         "double_click/.*/undo/(answer_late|lands_late|422)",
         {Loss.TIME},
         'A repeated call of a tool with `idempotent=True` and `in_doubt="undo"` waits for a live first attempt',
+    ),
+    # 0.5.0 ran this work outside the fence, where it could be late or lose its answer and still stand.
+    Correction(
+        "0.5.0",
+        "(async_under_plain_decorator|returns_coroutine)/.*/(answer_lost|undo/answer_late)",
+        {Loss.ERROR, Loss.RESULT},
+        "is now awaited inside the attempt, under its deadline",
+    ),
+    # 0.4.0 failed every call of these tools at once.
+    Correction(
+        "0.4.0",
+        "(async_under_plain_decorator|forgotten_await|returns_coroutine|returns_task)/.*/undo/answer_late",
+        {Loss.TIME},
+        "is now awaited inside the attempt, under its deadline",
+    ),
+    Correction(
+        "0.5.0",
+        "async_generator_under_decorator/.*",
+        {Loss.ERROR, Loss.RESULT},
+        "A tool that returned its body as an async generator committed before it had run",
+    ),
+    Correction(
+        "0.5.0",
+        "unchecked_status/.*/finish/422",
+        {Loss.TIME},
+        "Three equal errors no longer end the retries",
+    ),
+    Correction(
+        "0.5.0",
+        "read_before_write/.*/read_429",
+        {Loss.ALERT, Loss.ERROR, Loss.RESULT},
+        "A 429 to a GET is now in doubt",
     ),
 ]
