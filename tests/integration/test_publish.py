@@ -118,3 +118,24 @@ def test_decisions_continue_after_the_position_of_any_line(corner):
     assert sorted(line["call_id"] for line in first + rest) == sorted(f"cancelled-{number}" for number in range(50))
     assert lines("--after", rest[-1]["position"]) == ([], 0)
     assert lines("--after", "0:5000") == ([], 2)
+
+
+def test_a_refused_call_with_an_expired_id_leaves_the_record_of_the_first(cluster, prefix, tmp_path):
+    def is_forgotten():
+        decided = corner.decided()
+        corner.send(builders.result(1, call_id="order", incarnation=10**9))
+        corner.wait_decided(decided + 1)
+        return OutputDecoder(NoLookup()).decision(corner.read("decisions")[0][-1].value).status is None
+
+    with Corner(cluster, prefix, tmp_path, partitions=1, retention_ms=5_000) as corner:
+        corner.apply().processor().start()
+        for outcome in (Outcome.SUCCESS, Outcome.FAILURE):
+            until(is_forgotten, "the id is free", 90)
+            decided = corner.decided()
+            call = opened(corner, "order")
+            corner.wait_decided(decided + 1)
+            corner.send(builders.result(1, outcome, **call))
+            corner.wait_decided(decided + 2)
+            once(corner)
+        once(corner, "--state", str(tmp_path / "new.db"))
+        assert [(one["incarnation"], one["outcome"]) for one in records(corner)["order"]] == [(0, "done")] * 3

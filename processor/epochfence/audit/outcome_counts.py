@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from epochfence.audit.stories import CLOCKS_DIFFER_MS
 from epochfence.call_view import CallView, State
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.finishing import finished_by
@@ -24,6 +25,7 @@ _SHORT_ID_CHARACTERS = 60
 _COLUMNS = "call_id, incarnation, tool, state, reason, unchecked, finished, at_ms"
 # Most calls simply succeed, and get a short row in `done`. The view `calls` joins each success with the call that
 # undoes it, as `CallView.with_undo` does. An undo counts alone only if its success is outside of the range.
+# An expired id may have several successes. An undo belongs to the last one that began before it.
 _SCHEMA = f"""
 PRAGMA journal_mode = OFF;
 CREATE TABLE done (call_id, tool, at_ms, undo_id);
@@ -33,14 +35,21 @@ CREATE TABLE marked (call_id PRIMARY KEY, at_ms, is_whole_word) WITHOUT ROWID;
 CREATE VIEW successes (call_id, tool, state, reason, finished, at_ms, undo_id) AS
     SELECT call_id, tool, '{State.DONE}', '', 0, at_ms, ifnull(undo_id, '{UNDO_PREFIX}' || call_id) FROM done
     UNION ALL SELECT call_id, tool, state, reason, finished, at_ms, undo_id FROM others WHERE undo_id IS NOT NULL;
+CREATE VIEW undos AS
+    SELECT undo.call_id, undo.incarnation, undo.state, undo.reason,
+        ifnull(max(CASE WHEN own.at_ms <= undo.at_ms THEN own.at_ms END), min(own.at_ms)) AS success_ms
+    FROM successes AS own CROSS JOIN others AS undo
+    WHERE undo.call_id = own.undo_id AND own.at_ms <= undo.at_ms + {CLOCKS_DIFFER_MS} GROUP BY 1, 2;
 CREATE VIEW calls ({_COLUMNS}) AS
     SELECT own.call_id, 0, own.tool, ifnull(undo.state, own.state), ifnull(undo.reason, own.reason), 0, own.finished,
         own.at_ms
-    FROM successes AS own LEFT JOIN others AS undo ON undo.call_id = own.undo_id AND undo.state != '{State.FAILED}'
+    FROM successes AS own LEFT JOIN undos AS undo
+        ON undo.call_id = own.undo_id AND undo.success_ms = own.at_ms AND undo.state != '{State.FAILED}'
     UNION ALL SELECT call_id, 0, tool, '{State.RUNNING}', '', 1, 0, at_ms FROM running
-    UNION ALL SELECT {_COLUMNS} FROM others WHERE undo_id IS NULL AND (NOT is_undo OR call_id NOT IN (
-        SELECT undo_id FROM successes WHERE undo_id IN (SELECT call_id FROM others WHERE is_undo)
-    ));
+    UNION ALL SELECT {_COLUMNS} FROM others WHERE undo_id IS NULL
+        AND (NOT is_undo OR (call_id, incarnation) IN (
+            SELECT call_id, incarnation FROM others WHERE is_undo EXCEPT SELECT call_id, incarnation FROM undos
+        ));
 """
 
 
@@ -106,6 +115,8 @@ class Overview:
                 self._take_success(decision)
                 return
         key = decision.call_id, -1 if decision.incarnation is None else decision.incarnation
+        if decision.incarnation is None and decision.call_seq == 1:
+            self._set_aside(key, -1 - decision.seq)
         call = self._continued(key, decision) or CallView(decision.call_id)
         call.take(decision)
         if not call.has_state:
@@ -116,6 +127,12 @@ class Overview:
         self._others[key] = call
         if len(self._others) >= _AT_ONCE:
             self._write()
+
+    def _set_aside(self, key: tuple[str, int], unused: int) -> None:
+        """A cancelled call has no incarnation, so an earlier one with its id needs another key."""
+        if key in self._others:
+            self._others[key[0], unused] = self._others.pop(key)
+        self._rows("UPDATE others SET incarnation = ? WHERE call_id = ? AND incarnation = ?", unused, *key)
 
     def _take_success(self, decision: Decision) -> None:
         call_id = decision.call_id

@@ -3,15 +3,17 @@
 It holds the decisions about these calls in memory, and no others.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
+from math import inf
 from urllib.parse import quote
 
 from epochfence.audit.archive import Archive, believed, read_records_at, read_sealed
 from epochfence.audit.time_ranges import TimeRange, bounds_in
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory
-from epochfence.protocol.conventions.relations import conversation_of, is_undo, undo_id
+from epochfence.protocol.conventions.relations import conversation_of, is_undo, order_of, undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
@@ -34,9 +36,12 @@ def read_stories(archive: Archive, call_ids: Collection[str], since_ms: int | No
     not answer, and LogError if one of the decisions cannot be read.
     """
     stories = _read(archive, {*call_ids, *(undo_id(call_id) for call_id in call_ids if not is_undo(call_id))}, since_ms)
-    read = {story.call_id for story in stories}
-    stories += _read(archive, {story.undoes for story in stories if story.undoes is not None} - read, None)
-    return _with_outer_states(archive, with_undos(stories))
+    read = {(story.call_id, story.incarnation) for story in stories}
+    lacking = {story.undoes for story in with_undos(stories) if story.undoes is not None}
+    older = [story for story in _read(archive, lacking, None) if (story.call_id, story.incarnation) not in read]
+    joined = with_undos([*stories, *older])
+    asked = [story for story in joined if story.undo_call_id or (story.call_id, story.incarnation) in read]
+    return _with_outer_states(archive, asked)
 
 
 def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
@@ -51,10 +56,12 @@ def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
         new = {call_id for _, outer in inner for call_id in (outer, undo_id(outer))} - asked
         asked |= new
         known += _read(archive, new, since_ms)
-        newest = {story.call_id: story for story in with_undos(known)}
+        by_id: dict[str, list[Story]] = {}
+        for story in with_undos(known):
+            by_id.setdefault(story.call_id, []).append(story)
         further = []
         for story, outer_id in inner:
-            outer = newest.get(outer_id)
+            outer = _holder_at(story.began_ms, by_id.get(outer_id, ()))
             if outer is None:
                 continue
             if outer.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
@@ -66,18 +73,37 @@ def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
 
 
 def with_undos(stories: Iterable[Story]) -> list[Story]:
-    """The stories in the order of their beginnings, each undo joined to the succeeded call before it."""
-    joined: list[Story] = []
-    places: dict[str, int] = {}
+    """The stories in the order of their beginnings, each undo joined to the succeeded call that it rolls back."""
+    by_undo_id: dict[str, list[Story]] = {}
+    lone_undos = []
     for story in sorted(stories, key=lambda story: (is_undo(story.call_id), story.began_ms)):
-        place = places.get(story.call_id)
-        is_later = place is not None and story.began_ms + CLOCKS_DIFFER_MS >= joined[place].began_ms
-        if place is not None and is_later and joined[place].is_success:
-            joined[place] = joined[place].with_undo(story)
+        if not is_undo(story.call_id):
+            by_undo_id.setdefault(undo_id(story.call_id), []).append(story)
+            continue
+        calls = by_undo_id.get(story.call_id, [])
+        target = _target_of(story, calls)
+        if target is not None and target.is_success:
+            calls[calls.index(target)] = target.with_undo(story)
         else:
-            places[undo_id(story.call_id)] = len(joined)
-            joined.append(story)
+            lone_undos.append(story)
+    joined = chain(*by_undo_id.values(), lone_undos)
     return sorted(joined, key=lambda story: (story.began_ms, story.outer is not None))
+
+
+def _target_of(undo: Story, calls: Sequence[Story]) -> Story | None:
+    """Which of the calls with one id an undo is for. Its labels say so, if they can be read."""
+    order = order_of(undo.labels)
+    if order is None:
+        return _holder_at(undo.began_ms, calls)
+    return next((call for call in calls if call.incarnation == order.incarnation), None)
+
+
+def _holder_at(at_ms: int, oldest_first: Sequence[Story]) -> Story | None:
+    """Which of the calls with one id had it at a time, which may be by another broker's clock."""
+    begun = [call for call in oldest_first if call.began_ms <= at_ms]
+    if begun:
+        return begun[-1]
+    return next((call for call in oldest_first if call.began_ms <= at_ms + CLOCKS_DIFFER_MS), None)
 
 
 def stories_in(decided: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
@@ -179,6 +205,7 @@ def read_conversation(archive: Archive, conversation: str, within: TimeRange) ->
     topic = archive.facts.input_topics[0]
     decode = event_decoders(archive.lookup)[0]
     opened_ms = dict[str, int]()
+    offsets = dict[str, list[int]]()
     for number in archive.partitions:
         history = archive.partition(number)
         bounds = bounds_in(history, topic, within)
@@ -191,6 +218,26 @@ def read_conversation(archive: Archive, conversation: str, within: TimeRange) ->
                 call = decode(record.key, record.value)
                 if isinstance(call, ToolCall) and conversation_of(call.call_id, call.labels) == conversation:
                     opened_ms.setdefault(call.call_id, record.timestamp_ms)
+                    offsets.setdefault(call.call_id, []).append(record.offset)
     if not opened_ms:
         return []
-    return read_stories(archive, opened_ms, max(0, min(opened_ms.values()) - CLOCKS_DIFFER_MS))
+    stories = read_stories(archive, opened_ms, max(0, min(opened_ms.values()) - CLOCKS_DIFFER_MS))
+    return _requested_at(offsets, stories)
+
+
+def _requested_at(offsets: dict[str, list[int]], stories: list[Story]) -> list[Story]:
+    """Leave out the calls that had an id before or after its ToolCalls at these offsets.
+
+    An incarnation is the offset of the ToolCall that has opened it.
+    """
+    next_opening: dict[str, int] = {}
+    requested = []
+    for story in reversed(stories):
+        if story.incarnation is None or story.call_id not in offsets:
+            requested.append(story)
+            continue
+        end = next_opening.get(story.call_id, inf)
+        if any(story.incarnation <= offset < end for offset in offsets[story.call_id]):
+            requested.append(story)
+        next_opening[story.call_id] = story.incarnation
+    return requested[::-1]

@@ -1,6 +1,9 @@
 """The publisher's file: the story of each call, the calls whose records are due, and how far the decisions are read.
 
 One transaction changes all three. The file needs no backup, because the log has everything that it holds.
+
+An id that has expired may be used again, but has one record. That shows the newest call whose effect stands, or else
+the newest in doubt, or else the newest.
 """
 
 import os
@@ -29,6 +32,7 @@ _TABLES = {
     "purpose": "text TEXT",
     "positions": "number INTEGER PRIMARY KEY, next_offset INTEGER",
     "stories": "call_id BLOB PRIMARY KEY, story BLOB, answer BLOB",
+    "earlier_stories": "call_id BLOB, seq INTEGER, story BLOB, answer BLOB, PRIMARY KEY (call_id, seq)",
     "due": "call_id BLOB PRIMARY KEY",
 }
 
@@ -137,13 +141,24 @@ class OutcomeStore:
         with self._transaction() as run:
             for decision, event in decided:
                 story = stories.get(decision.call_id) or self._story(decision.call_id)
-                if story is None or not story.is_continued_by(decision):
+                if story is not None and not story.is_continued_by(decision):
+                    self._set_aside(story)
+                    story = None
+                if story is None:
                     story = Story(decision.call_id)
                 story.take(decision, event)
                 stories[decision.call_id] = story
             for story in stories.values():
                 self._keep(story)
             run.executemany("REPLACE INTO positions VALUES (?, ?)", positions.items())
+
+    def _set_aside(self, story: Story) -> None:
+        """A new call has taken this one's id. Its undo may still be unread, in another partition."""
+        self._keep(story)
+        key = story.call_id.encode()
+        copy = "REPLACE INTO earlier_stories SELECT call_id, ?, story, answer FROM stories WHERE call_id = ?"
+        self._database.execute(copy, (story.seq, key))
+        self._database.execute("DELETE FROM stories WHERE call_id = ?", (key,))
 
     def _keep(self, story: Story) -> None:
         if not story.has_state:
@@ -172,7 +187,13 @@ class OutcomeStore:
         row = self._row(call_id)
         if row is None:
             return None
-        return replace(_STORY.validate_json(row[0]), answer=row[1])
+        return _parsed(*row)
+
+    def _all_stories(self, call_id: str) -> list[Story]:
+        """The calls that have had this id, oldest first."""
+        statement = "SELECT story, answer FROM earlier_stories WHERE call_id = ? ORDER BY seq"
+        rows = self._database.execute(statement, (call_id.encode(),)).fetchall()
+        return [_parsed(*row) for row in (*rows, self._row(call_id)) if row is not None]
 
     def due(self, most: int) -> dict[str, Story | None]:
         """Calls whose records must be written, the oldest change first, each with the call that undoes it.
@@ -184,18 +205,22 @@ class OutcomeStore:
             return {key.decode(): self._whole(key.decode()) for (key,) in rows}
 
     def _whole(self, call_id: str) -> Story | None:
-        story = self._story(call_id)
-        undo = self._story(undo_id(call_id))
-        if story is None or not _has_record(story):
-            return None
-        if undo is None:
-            return story
-        return next(joined for joined in with_undos([story, undo]) if joined.call_id == call_id)
+        joined = with_undos([*self._all_stories(call_id), *self._all_stories(undo_id(call_id))])
+        calls = [story for story in joined if story.call_id == call_id and _has_record(story)]
+        return max(calls, key=_precedence, default=None)
 
     def published(self, call_ids: Iterable[str]) -> None:
         """The cluster has acknowledged the records of these calls."""
         with self._transaction() as run:
             run.executemany("DELETE FROM due WHERE call_id = ?", [(call_id.encode(),) for call_id in call_ids])
+
+
+def _parsed(written: bytes, answer: bytes | None) -> Story:
+    return replace(_STORY.validate_json(written), answer=answer)
+
+
+def _precedence(story: Story) -> tuple[bool, bool, int]:
+    return story.state in (State.DONE, State.KEPT), story.state.is_open, story.seq
 
 
 def _has_record(story: Story) -> bool:
