@@ -11,7 +11,6 @@ that has come to an end. Deadlines are the watchdog's: a planner in Faust has no
 
 import json
 import sys
-import time
 
 import faust
 
@@ -37,7 +36,10 @@ decisions = decisions_topic(app, settings)
 
 @app.agent(orders)
 async def plan(stream: faust.StreamT[bytes]) -> None:
-    """Open a call for each order. Faust may bring an order again: it has the same call_id, and is no second call."""
+    """Open a call for each order. Faust may bring an order again: it has the same call_id, and is no second call.
+
+    The log forgets a call_id after `retention_ms`. The call has its record's time, so it is rejected as EXPIRED then.
+    """
     async for event in stream.events():
         order = event.value.decode()
         call = ToolCall(
@@ -52,7 +54,7 @@ async def plan(stream: faust.StreamT[bytes]) -> None:
             max_epochs=8,
             runner="gateway",
             source="faust-planner",
-            occurred_at_ms=time.time_ns() // 1_000_000,
+            occurred_at_ms=round(event.message.timestamp * 1000),
         )
         await tool_calls.send(value=call)
 

@@ -24,6 +24,7 @@ calls = Table(
     "calls",
     metadata,
     Column("call_id", String, primary_key=True),
+    Column("incarnation", BigInteger, primary_key=True),  # an expired call_id can open another call
     Column("status", String, nullable=False),
     Column("live_epoch", BigInteger, nullable=False),
     Column("unsettled", Boolean, nullable=False),
@@ -40,9 +41,10 @@ def write(connection: Connection, found: CommittedDecision) -> None:
         "live_epoch": decision.live_epoch,
         "unsettled": decision.unsettled,
     }
-    upsert = insert(calls).values(call_id=decision.call_id, decisions=1, **row)
+    incarnation = -1 if decision.incarnation is None else decision.incarnation  # cancelled before it opened
+    upsert = insert(calls).values(call_id=decision.call_id, incarnation=incarnation, decisions=1, **row)
     connection.execute(
-        upsert.on_conflict_do_update(index_elements=[calls.c.call_id], set_={**row, "decisions": calls.c.decisions + 1})
+        upsert.on_conflict_do_update(constraint=calls.primary_key, set_={**row, "decisions": calls.c.decisions + 1})
     )
 
 

@@ -1,6 +1,7 @@
 """The examples, run as the README says: each is a process of its own beside a real processor."""
 
 import asyncio
+import runpy
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from sqlalchemy import create_engine, text
 from epochfence.clients import Committed, Compensated, Failed, Permit, Planner, Terms, call_ids, connect
 from epochfence.clients.outcomes import CallOutcome
 from epochfence.protocol.vocabulary import Orphans
+from tests.support.logs import shop
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import environment
 from tests.support.servers.corner import until
@@ -118,6 +120,27 @@ def test_the_reader_has_every_call_once(fenced: Fenced, tmp_path: Path, postgres
         rows = connection.execute(text("SELECT call_id, status, live_epoch, unsettled, decisions FROM calls")).all()
     ours = [tuple(row) for row in rows if row[0] in names]
     assert sorted(ours) == sorted((name, "COMMITTED", 1, False, 2) for name in names)
+
+
+def test_the_reader_has_a_row_for_each_call_with_one_id(postgres: Postgres) -> None:
+    reader = runpy.run_path(str(EXAMPLES / "reader.py"))
+    engine = create_engine(postgres.schema())
+    reader["metadata"].create_all(engine)
+
+    @shop.scene(retention_ms=60_000)
+    async def play(log: shop.Shop) -> None:
+        async with log.cluster.connect() as connection, Planner(connection, compensated_elsewhere=True) as planner:
+            for _ in range(2):
+                await planner.run(lambda run: b"done", tool="work", call_id="order-7")
+                await log.pass_hours(0.05)
+        with engine.begin() as database:
+            for found in log.cluster.decisions():
+                if reader["CHANGES"].fits(found.decision):
+                    reader["write"](database, found)
+            assert database.execute(text("SELECT call_id, decisions FROM calls")).all() == [("order-7", 2)] * 2
+
+    play()
+    engine.dispose()
 
 
 def test_the_program_of_the_planners_page_books_its_seat(fenced: Fenced, tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Producer
 
 from epochfence.clients.call_ids import for_business_key
 from epochfence.log.running_hash import START
@@ -114,6 +115,15 @@ def test_the_example_plans_and_sees_its_calls_through(fenced: Fenced, tmp_path: 
             assert each.dispatch is not None
             corner.send(result(1, call_id=each.call_id, incarnation=each.dispatch.incarnation))
         assert sorted(seen_by(worker, len(ORDERS))) == sorted(each.call_id for each in opened)
+
+        # An order from before `retention_ms`, as after an offset reset, may be a call that the log has forgotten.
+        decided = corner.decided()
+        producer = Producer({"bootstrap.servers": corner.bootstrap})
+        producer.produce(f"{corner.prefix}orders", b"old", timestamp=int(time.time() - 2 * 86_400) * 1000)
+        assert producer.flush(30) == 0
+        corner.wait_decided(decided + 1, fenced.processor)
+        old = [each.reason for each in decisions_of(corner) if each.call_id == for_business_key("ship", "old")]
+        assert old == [Reason.EXPIRED]
 
 
 def test_an_agent_that_is_exactly_once_answers_dispatches(fenced: Fenced, tmp_path: Path) -> None:

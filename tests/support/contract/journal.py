@@ -48,6 +48,16 @@ def runners_and_topics_are_apart(journal: Journal) -> None:
     assert journal.starts("topic-2", "gateway", "one").begin([start()]) == [None]
 
 
+def a_later_call_with_the_same_id_starts_and_has_no_answer(journal: Journal) -> None:
+    one = journal.starts(TOPIC, "gateway", "one")
+    later = start(execution_id="x2", incarnation=8)
+    assert one.begin([start(), later]) == [None, None]
+    one.answer([(start(), answer())])
+    one.settle([start()], 1_000)
+    assert one.forget(2_000) == 1
+    assert one.unsettled() == [Entry(later, "one", None)]
+
+
 def an_answer_stands_until_it_is_settled_and_then_still_refuses_a_start(journal: Journal) -> None:
     one = journal.starts(TOPIC, "gateway", "one")
     one.begin([start(), start("silent")])

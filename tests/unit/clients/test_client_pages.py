@@ -18,15 +18,18 @@ from epochfence.clients import (
     Compensator,
     Escalated,
     Failed,
+    FileJournal,
     MemoryJournal,
     NotCompensated,
     Planner,
     Terms,
+    ToolGateway,
     ToolRun,
 )
 from epochfence.clients.fence_guard import FencedOffError
 from epochfence.clients.token import FenceToken
 from epochfence.testing import MemoryCluster, run
+from tests.support.logs.shop import Shop
 
 PAGES = Path(__file__).parents[3] / "docs/clients"
 Scene = Callable[[dict[str, Any], MemoryCluster], Coroutine[Any, Any, None]]
@@ -162,7 +165,7 @@ def test_the_guard_refuses_a_late_write(tmp_path: Path, monkeypatch: pytest.Monk
     page = defined_by("gateway.md#FenceGuard")
     engine = page["engine"]
     with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE seats (number INTEGER, call_id VARCHAR(40))"))
+        connection.execute(text("CREATE TABLE seats (number INTEGER, call_key TEXT)"))
 
     def seats() -> int:
         with engine.connect() as connection:
@@ -177,3 +180,39 @@ def test_the_guard_refuses_a_late_write(tmp_path: Path, monkeypatch: pytest.Monk
     page["release"](run_of(3))
     assert seats() == 0
     engine.dispose()
+
+
+def test_the_journal_and_the_guard_take_an_expired_id_for_a_new_call(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    page = defined_by("gateway.md#FenceGuard")
+    with page["engine"].begin() as database:
+        database.execute(text("CREATE TABLE seats (number INTEGER, call_key TEXT)"))
+    runs = []
+
+    async def reserve(run: ToolRun) -> None:
+        runs.append(run)
+        page["reserve"](run)
+        if run.arguments == b"lost":
+            raise ConnectionResetError
+
+    async def scene(journal: FileJournal) -> None:
+        shop = Shop(retention_ms=60_000)
+        async with (
+            shop.cluster.connect() as connection,
+            Compensator(connection, {"reserve": page["release"]}, journal=journal),
+            ToolGateway(connection, {"reserve": reserve}, journal=journal),
+            Planner(connection, "agent") as planner,
+        ):
+            for answer, outcome in [("lost", Compensated), ("sent", Committed), ("lost", Compensated)]:
+                await planner.call("reserve", answer, call_id="order-7")
+                assert isinstance(await planner.settled("order-7", 60_000), outcome)
+                await shop.pass_hours(0.05)
+
+    with FileJournal("journal.sqlite") as journal:
+        run(scene(journal))
+    assert len(runs) == 3
+    with pytest.raises(FencedOffError):
+        page["reserve"](runs[0])
+    with page["engine"].connect() as database:
+        assert database.scalars(text("SELECT call_key FROM seats")).all() == [runs[1].idempotency_key]
+    page["engine"].dispose()
