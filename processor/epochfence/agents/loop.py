@@ -24,7 +24,7 @@ from epochfence.agents.values.serialization import Form
 from epochfence.calls import TakenBack
 from epochfence.errors import UsageError, must_be
 from epochfence.system.annotations import signature_of
-from epochfence.system.threads import in_thread
+from epochfence.system.threads import caller_threads
 
 __all__ = ["ToolLoop"]
 
@@ -266,5 +266,5 @@ class ToolLoop:
 
 
 async def _awaited(function: Callable[[], Any]) -> Any:
-    answer = function() if inspect.iscoroutinefunction(function) else await in_thread(function)
+    answer = function() if inspect.iscoroutinefunction(function) else await caller_threads.start(function)
     return await answer if inspect.isawaitable(answer) else answer

@@ -8,12 +8,15 @@ import httpx
 import pytest
 from pydantic import BaseModel, Field
 
-from epochfence.agents import fenced
+from epochfence.agents import Fence, fenced
 from epochfence.agents.history.rules import CLOSING, OPENING
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls import receipts
 from epochfence.calls.call_log import CallLog
 from epochfence.errors import UsageError
+from epochfence.system import threads
+from epochfence.system.thread_pool import ThreadPool
+from epochfence.testing import MemoryCluster
 from tests.support.frameworks.conversation import Seats
 from tests.support.logs.shop import scene
 
@@ -248,3 +251,17 @@ async def test_a_rewind_to_texts_keeps_a_keyed_call_that_a_later_turn_has_repeat
     await turn(fence, book, [user("one"), REPLY, user("two")], '{"seat": 1}', '{"seat": 2}')
     await ToolLoop(fence, "trip", [user("one"), REPLY], [book]).rewind()
     assert seats.taken == [1]
+
+
+def test_a_plain_function_leaves_the_threads_of_the_log_free(monkeypatch):
+    monkeypatch.setattr(threads._client_threads, "pool", ThreadPool(1, "only"))
+
+    def look() -> str:
+        return threads._client_threads.pool.submit(lambda: "free").result(timeout=30)
+
+    async def main():
+        async with Fence.open([Seats().booking()], connection=MemoryCluster().connect()) as fence:
+            loop = ToolLoop(fence, "trip", [user("one")], [look])
+            return await loop.call("look", {}, response_id="r", tool_call_id="a")
+
+    assert asyncio.run(main()) == "free"
