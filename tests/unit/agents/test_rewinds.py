@@ -1,5 +1,7 @@
 """A rewind undoes the calls after its history, or nothing. tests/system/test_seeded_rewinds.py has more seeds."""
 
+from contextlib import suppress
+
 import pytest
 
 from epochfence.agents import Fence, fenced
@@ -106,3 +108,32 @@ def test_a_blocking_rewind_refuses_too_and_reads_the_messages_as_they_are_now():
         messages.clear()
         loop.rewind_blocking()
         assert not held
+
+
+@pytest.mark.parametrize("reply", ["done", None])
+@scene
+async def test_a_summary_in_the_instructions_is_not_taken_for_the_beginning(shop, reply):
+    """github.com/cline/cline/pull/12691, and with a stopped turn github.com/blueberrycongee/wuu/pull/120"""
+    seats = Seats()
+    fence = await shop.open(book := seats.booking())
+    await turn(fence, book, [], "one", 1)
+    summary = [CHAT.text("system", "The user has seat 1.")]
+    with suppress(rewinds.StoppedError):
+        await CHAT.turn(fence, book, rewinds.Replies([books(2, "order")], reply), summary, "two")
+    with pytest.raises(UsageError, match="Nothing was undone"):
+        await CHAT.rewind(fence, summary)
+    assert seats.taken == [1, 2]
+
+
+@scene
+async def test_a_message_that_is_repeated_after_a_summary_and_stored_in_another_form_is_placed(shop):
+    """github.com/romp-on/romp/pull/176 and github.com/apache/skywalking-horizon-ui/pull/166"""
+    seats = Seats()
+    fence = await shop.open(book := seats.booking())
+    await turn(fence, book, [], "again", 1)
+    texts = [user("a summary"), DONE]
+    for seat in (2, 3):
+        await turn(fence, book, texts, [{"type": "text", "text": "again"}], seat)
+        texts += [user("again"), DONE]
+    await CHAT.rewind(fence, texts[:-2])
+    assert seats.taken == [1, 2]

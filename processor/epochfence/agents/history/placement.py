@@ -118,7 +118,8 @@ def _needs_no_search(history: KeptHistory) -> bool:
 def _possible_ends(history: KeptHistory, log: LoggedConversation, at_least: int) -> list[int]:
     turns = [turn for turn in _turns_of(log) if turn.end >= at_least]
     if history.turn is None and not history.spoken:  # instructions alone, which may hold a summary
-        return [0, *(turn.start for turn in turns if turn.receipt and not turn.receipt.base)]
+        without_base = [turn.start for turn in turns if not (turn.receipt and turn.receipt.base)]
+        return without_base if log.receipts else [0]
 
     messages = _last_exchange(history.spoken)
     shown = history.turn.last_shown if history.turn else Exchange("", "")
