@@ -208,6 +208,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     a_token_is_started_once_whoever_asks,
     a_token_twice_in_one_batch_is_started_once,
     runners_and_topics_are_apart,
+    a_later_call_with_the_same_id_starts_and_has_no_answer,
     an_answer_stands_until_it_is_settled_and_then_still_refuses_a_start,
     a_later_answer_to_the_same_start_replaces_the_one_before,
     empty_and_missing_payloads_differ,

@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import Callable, Coroutine
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -160,6 +161,10 @@ def run_of(epoch: int) -> ToolRun:
     return ToolRun("order/42", "reserve", None, FenceToken(1042, epoch), "order/42@1042", "x", 0.0, 1)
 
 
+def undo_of(epoch: int) -> SimpleNamespace:
+    return SimpleNamespace(call_id="order/42", token=FenceToken(1042, epoch), call_idempotency_key="order/42@1042")
+
+
 def test_the_guard_refuses_a_late_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     page = defined_by("gateway.md#FenceGuard")
@@ -174,10 +179,10 @@ def test_the_guard_refuses_a_late_write(tmp_path: Path, monkeypatch: pytest.Monk
 
     page["reserve"](run_of(1))
     assert seats() == 1
-    page["release"](run_of(2))
+    page["release"](undo_of(2))
     with pytest.raises(FencedOffError):
         page["reserve"](run_of(1))
-    page["release"](run_of(3))
+    page["release"](undo_of(3))
     assert seats() == 0
     engine.dispose()
 
