@@ -309,6 +309,10 @@ def test_every_reason_but_the_two_that_no_fold_gives_has_a_sentence() -> None:
     assert {verdict for verdict, _ in SENTENCES} == set(Verdict) - {Verdict.UNRECOGNIZED}
 
 
+def test_a_tool_call_for_an_existing_id_is_not_called_a_contradiction() -> None:
+    assert "exists already" in sentence(Log(call(), call(idempotency_key="another")).decisions[-1])
+
+
 def test_a_verdict_of_a_newer_writer_is_said_to_be_unknown() -> None:
     (decision,) = Log(call()).decisions
     decision.verdict = Verdict.UNRECOGNIZED

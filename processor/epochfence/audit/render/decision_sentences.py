@@ -6,7 +6,7 @@ from html import escape
 from epochfence.protocol.conventions.closings import Closer, closing_of, prepares_keeping
 from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.decisions import Decision, Dispatch
-from epochfence.protocol.vocabulary import Reason, Status, Verdict
+from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories import State, state_after
 from epochfence.stories.commands import Advice, tool_option
 from epochfence.stories.sentences import function_name
@@ -122,6 +122,8 @@ def sentence(decision: Decision) -> str:
     )
     if decision.is_question:
         template = _QUESTIONS[decision.reason]
+    elif decision.reason is Reason.CONFLICT and decision.event is EventType.TOOL_CALL:
+        template = "Rejected: a call with this call_id exists already. Its sender learns how that call stands."
     elif state_after(decision) is State.KEPT:
         template = _KEPT[closing_of(decision).by]
     elif decision.verdict is Verdict.FENCE and prepares_keeping(decision):
