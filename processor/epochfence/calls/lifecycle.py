@@ -18,7 +18,7 @@ from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.retry_loop import RetryLoop
 from epochfence.calls.finishing.rules import may_run_anew
 from epochfence.calls.finishing.tries_ledger import START_DELAY_MS, stored_ending
-from epochfence.calls.identity import Identity, raise_newest_run
+from epochfence.calls.identity import Identity, newest_run, raise_newest_run
 from epochfence.calls.inner_calls import pausing_deadlines
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_conflict
 from epochfence.calls.opening_event import opening_event
@@ -198,17 +198,21 @@ class Call:
         """Send the run's ToolCall, and ask for the right to start its tool."""
         if self.request.last_arguments is not None:
             self.request.arguments = await self.request.last_arguments()
+        key = None
+        if self._number and self._prerequisites.has_business_key:
+            key = await used_keys.inherited_key(self._calls, call_id)
         call_run = self._services.call_run(self._watch(call_id))
         if not self._identity.refuses_conflicts:
             self._prerequisites.send_entries(call_id)
-        event = opening_event(self._calls, self.request, self._identity, self._number, self._lineage)
+        event = opening_event(self._calls, self.request, self._identity, self._number, self._lineage, key)
         opened = await self._ask_to_open(call_run, event, free)
         if opened.sent is None and isinstance(opened.state, Permit) and not self._identity.is_key:
             # An equal request has opened the call with its own random key, and may have left the right unused.
             first = await self._calls.tool_call(call_id, opened.state.incarnation)
             if (first.tool, first.arguments) == (event.tool, event.arguments):
-                again = opening_event(self._calls, self.request, self._identity, self._number, self._lineage)
-                return await self._ask_to_open(call_run, replace(again, idempotency_key=first.idempotency_key), free)
+                key = first.idempotency_key
+                event = opening_event(self._calls, self.request, self._identity, self._number, self._lineage, key)
+                return await self._ask_to_open(call_run, event, free)
         return opened
 
     async def _ask_to_open(self, call_run: CallRun, event: ToolCall, free: list[Free]) -> _OpenedRun:
@@ -503,6 +507,7 @@ class Call:
             self._identity = Identity(reason.text, is_same=lambda _: True)
             self._number = 0
         elif step is NextStep.NEXT_RUN:
+            await self._pass_on_used_key(outcome)
             self._number += 1
         self._number = max(self._number, self._prerequisites.newest_run)
         if self._identity.is_key and self._number:
@@ -515,6 +520,13 @@ class Call:
 
         is_undone = reason is None and is_absent(end.given_up)
         self._prerequisites.begin_run(self._identity, self._number, outcome.call_id if is_undone else None)
+
+    async def _pass_on_used_key(self, outcome: Outcome) -> None:
+        """Only a key's newest run can pass its UUID on. An older one was undone, or has passed it on before."""
+        if not isinstance(outcome, Failed) or not self._prerequisites.has_business_key:
+            return
+        if await newest_run(self._calls, self._identity.first_id) <= self._number:
+            await used_keys.pass_on(self._calls, ref_of(outcome), self._identity.run_id(self._number + 1))
 
     # ---- 5. the conversation ----------------------------------------------------------------------------------------
 

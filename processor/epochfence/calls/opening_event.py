@@ -18,9 +18,12 @@ _RANDOM_BYTES = 7
 
 
 def opening_event(
-    calls: CallLog, request: Request, identity: Identity, number: int, lineage: Lineage | None
+    calls: CallLog, request: Request, identity: Identity, number: int, lineage: Lineage | None, key: str | None
 ) -> ToolCall:
-    """The event that opens the run `number`. `lineage`: the earlier run whose inner calls it takes over."""
+    """The event that opens the run `number`.
+
+    `lineage`: the earlier run whose inner calls it takes over. `key`: its idempotency key, if that is fixed already.
+    """
     call_id = identity.run_id(number)
     tool = request.tool
     return ToolCall(
@@ -28,7 +31,7 @@ def opening_event(
         call_id=call_id,
         tool=tool.name,
         arguments=request.arguments,
-        idempotency_key=_idempotency_key(call_id, identity),
+        idempotency_key=_idempotency_key(call_id, identity) if key is None else key,
         timeout_ms=tool.timeout_in_log_ms,
         policy=Policy.COMPENSATE,
         orphans=Orphans.COMPENSATE,

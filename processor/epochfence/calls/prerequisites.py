@@ -120,10 +120,12 @@ class Prerequisites:
 
     async def may_try_again(self, run: Run) -> bool:
         """Whether the request may begin a further try. A rollback, or a later call in the way, forbids it."""
-        await self._record_key_use(run)  # the opener may have died before it could
         # A rollback closes this ledger when it begins, and cancels the call only after the undos of later calls.
         is_in_rollback = await self._calls.ledger(ledgers.inner(str(run.lineage))).is_closed()
-        return not is_in_rollback and await self._may_take_over(run.call_id)
+        if is_in_rollback or not await self._may_take_over(run.call_id):
+            return False
+        await self._record_key_use(run)  # the opener may have died before it could
+        return True
 
     async def _may_take_over(self, call_id: str) -> bool:
         """Wait for the entries of a request that repeats a call. Returns whether it may start the tool."""
@@ -247,10 +249,9 @@ class Prerequisites:
 
     async def _write_start(self, run: Run, free: list[Free]) -> StartEntry | None:
         """Wait for the entries, claim the resources, and store the old state. None if any of these is refused."""
-        entries = self._entries or self._services.spawn(self._write_entries(run.call_id))
-        await self._record_key_use(run)
-        if not await entries:
+        if not await (self._entries or self._write_entries(run.call_id)):
             return None
+        await self._record_key_use(run)
         if self._needs_bar() and not await bar_older_replicas(self._calls, CallRef(run.call_id, run.incarnation)):
             return None
         if not free:

@@ -2,7 +2,8 @@
 
 A repeat of an expired key is a new call with the first one's UUID. Its undo could remove the first effect, so it is
 escalated instead. The ledger is written before the tool starts, so no crash can hide an effect. An undo needs no
-entry, because it moves the key on to its next run, which has another UUID.
+entry, because it moves the key on to its next run, which has another UUID. A refusal of the repeat moves it on too,
+but the first effect still stands. So that next run inherits the UUID, and the backend can still deduplicate it.
 """
 
 from contextlib import suppress
@@ -51,3 +52,17 @@ async def has_earlier_effect(calls: CallLog, call: CallRef) -> bool:
     """Whether an expired call with this call's id may have an effect."""
     use = await calls.ledger(ledgers.key_use(call.call_id)).read_newest()
     return use is not None and use.is_other_than(call)
+
+
+async def pass_on(calls: CallLog, refused: CallRef, next_id: str) -> None:
+    """Let the run after a refused one inherit the idempotency key, if an expired call may have an effect with it."""
+    use = await calls.ledger(ledgers.key_use(refused.call_id)).read_newest()
+    if use is not None and use.is_other_than(refused):
+        inherited = KeyUse(None, use.inherited_key or refused.call_id)
+        await calls.ledger(ledgers.key_use(next_id)).append(inherited, expect=0, keep_ms=KEEP_MS)
+
+
+async def inherited_key(calls: CallLog, call_id: str) -> str | None:
+    """The idempotency key that a later run has inherited, if any."""
+    use = await calls.ledger(ledgers.key_use(call_id)).read_newest()
+    return None if use is None else use.inherited_key

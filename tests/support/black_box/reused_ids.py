@@ -165,6 +165,12 @@ class ReusedIds:
             await asyncio.sleep(4 if fate == "late" else 0)
             earlier = await find(call) if self._options["idempotent"] else None
             if fate != "request lost" and earlier is None:
+                if (
+                    self._options["key"]
+                    and self._options["idempotent"]
+                    and log in (one.call[0] for one in self._records)
+                ):
+                    self._fault("a key has two UUIDs", str(record))
                 self._records.append(record)
             if fate.endswith("lost"):
                 raise ConnectionResetError

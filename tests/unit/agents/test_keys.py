@@ -2,9 +2,10 @@
 
 import asyncio
 import warnings
+from decimal import Decimal
 
 import pytest
-from pydantic import SecretStr
+from pydantic import BaseModel, SecretStr
 
 from epochfence.agents import Fence, KeyConflictWarning, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
@@ -221,7 +222,7 @@ async def test_the_undo_of_an_expired_keys_repeat_is_escalated(shop, in_doubt, h
 
 @pytest.mark.parametrize("error", [PermissionError(), ConnectionResetError()])
 @scene(retention_ms=DAY_MS)
-async def test_a_key_that_has_had_no_effect_is_undone_as_usual(shop, error):
+async def test_a_key_that_has_had_no_effect_is_undone_as_usual(shop, error, caplog):
     mail = Mail(error)
     fence = await shop.open(send := mail.tool())
     with pytest.raises((PermissionError, NotDone)):
@@ -230,3 +231,49 @@ async def test_a_key_that_has_had_no_effect_is_undone_as_usual(shop, error):
     assert await shop.ask(fence, send, 7, "ada@") == "sent to ada@"
     await fence.rollback("trip")
     assert (mail.addresses, shop.for_a_person()) == ([], [])
+    assert "expired key" not in caplog.text
+
+
+@both_modes
+@scene(retention_ms=DAY_MS)
+async def test_an_expired_key_keeps_its_uuid_through_refusals(shop, in_doubt):
+    mail = Mail()
+    fence = await shop.open(send := mail.tool(in_doubt=in_doubt))
+    await send(7, "ada@")
+    for _ in range(2):
+        await shop.pass_hours(25)
+        mail.errors = [PermissionError(), PermissionError()]
+        for _ in range(2):
+            with pytest.raises(PermissionError):
+                await send(7, "ada@")
+        await shop.ask(fence, send, 7, "ada@")
+    await fence.rollback("trip")
+    assert (mail.addresses, len(mail.uuids), len(set(mail.uuids))) == (["ada@"], 7, 1)
+
+
+class Address(BaseModel):
+    city: str
+    floor: int = 0
+
+
+@scene
+async def test_values_that_their_annotation_makes_equal_are_no_conflict(shop):
+    @fenced(undo=None, key="order")
+    async def send(order: int, to: Address, price: Decimal, tags: set[str]) -> str:
+        return "sent"
+
+    fence = await shop.open(send)
+    await send(7, Address(city="Ulm"), Decimal("9.50"), {"a", "b"})
+    assert await model_calls(fence, send, "chat", order=7, to={"city": "Ulm"}, price=9.5, tags=["b", "a"]) == "sent"
+
+
+@scene
+async def test_an_unlogged_value_that_the_first_call_lacked_is_a_conflict(shop):
+    @fenced(undo=None, key="order", unlogged="card")
+    async def pay(order: int, card: str | None = None) -> None: ...
+
+    await shop.open(pay)
+    await pay(7)
+    await pay(7, None)
+    with pytest.raises(KeyConflictWarning, match="card"):
+        await pay(7, "4111")

@@ -133,7 +133,7 @@ def _by_key(
 def warn_of_conflict(tool: str, conflict: KeyConflict) -> None:
     """Tell a program that it gets the outcome of a call with other arguments."""
     conflict.report(tool)
-    text = f"{tool}: {conflict} It gets the outcome of that call ({conflict.call_id})"
+    text = f"{tool}: {conflict} The earlier call is {conflict.call_id}"
     warnings.warn(text, KeyConflictWarning, stacklevel=_level_of_caller())
 
 

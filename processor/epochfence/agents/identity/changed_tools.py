@@ -118,11 +118,20 @@ def _differing_names(given: Given, theirs: StoredArguments, is_code_same: bool) 
         our_form, their_form = ours.forms.get(name), theirs.forms.get(name)
         if name == given.tool.parameters.keywords:
             yield from differing_keys(our_form or {}, their_form or {})
-        elif {type(our_form), type(their_form)} != {int, str} or str(our_form) != str(their_form):  # as in a key
+        elif not _are_one_value(given, name, our_form, their_form):
             yield name
-    digests = {ours.digests.get(UNLOGGED), theirs.digests.get(UNLOGGED)}
-    if is_code_same and len(digests - {None}) > 1:
+    if is_code_same and given.hidden_names and ours.digests.get(UNLOGGED) != theirs.digests.get(UNLOGGED):
         yield " or ".join(given.hidden_names)  # they have one digest
+
+
+def _are_one_value(given: Given, name: str, ours: Any, theirs: Any) -> bool:
+    """Whether two JSON forms differ only because one caller has not validated its value, as "7" and 7 do."""
+    if {type(ours), type(theirs)} == {int, str} and str(ours) == str(theirs):
+        return True
+    form = given.tool.forms.get(name)
+    if form is None or ours == theirs:  # equal forms differ in their classes
+        return False
+    return (form.rebuilt(ours, None) == form.rebuilt(theirs, None)) is True
 
 
 def _may_be_renamed(given: Given, call: ToolCall) -> bool:

@@ -253,8 +253,9 @@ class Given:
 
     @property
     def hidden_names(self) -> list[str]:
-        """The parameters whose values the log has only as a digest."""
-        return sorted(name for name in self._hidden if self.asked is None or name in self.asked)
+        """The parameters whose values the log has only as a digest, without those at their defaults."""
+        names = [name for name in self._hidden if self.asked is None or name in self.asked]
+        return sorted(name for name in names if self.values.get(name) != self.tool.defaults.get(name, NOT_SAID))
 
     @property
     def hidden_texts(self) -> tuple[str, ...]:

@@ -145,6 +145,8 @@ class ProxiedCall(ABC):
         """False if it is known already that the call will be escalated."""
         if self.run is None:
             return self.tool.has_undo
+        if self.run.shares_uuid:
+            return False
         try:
             undo_for(self.tool, {"arguments": self.arguments, **self._old_state})
         except NeedsPersonError:

@@ -531,19 +531,21 @@ class KeyUse:
     """The incarnation of the oldest call with this id that may have an effect. None if no call has one."""
 
     incarnation: int | None
+    inherited_key: str | None = None
+    """The idempotency key of an earlier run, if that run may have the effect. This run sends it too."""
 
     def is_other_than(self, call: CallRef) -> bool:
         """Whether another call than this one may have an effect."""
-        return self.incarnation not in (None, call.incarnation)
+        return self.inherited_key is not None or self.incarnation not in (None, call.incarnation)
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
-        return {"incarnation": self.incarnation}
+        return {"incarnation": self.incarnation, **_present(key=self.inherited_key)}
 
 
 def key_use(call_id: str) -> Ledger[KeyUse]:
     """The ledger of one run of a key. By its prefix an archive keeps its newest entry."""
-    return Ledger(f"{KEY_PREFIX}~used/{call_id}", lambda fields: KeyUse(fields["incarnation"]))
+    return Ledger(f"{KEY_PREFIX}~used/{call_id}", lambda fields: KeyUse(fields["incarnation"], fields.get("key")))
 
 
 @dataclass(frozen=True, slots=True)
