@@ -18,6 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
+from epochfence.agents.decorated_coroutines import call_wrapper
 from epochfence.agents.event_loop_bridge import CoreHandle
 from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history import missed_calls
@@ -406,12 +407,15 @@ class Fence(WholeRuns):
         raise call.for_caller(not_done)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call a plain function behind the fence. In the fence's event loop, a decorated `async def` is awaited."""
-        if tool.wraps_coroutine_function and running_loop() is self._core.home.loop:
+        """Call a plain function behind the fence. In an event loop, a decorated `async def` is awaited."""
+        loop = running_loop() if tool.wraps_coroutine_function else None
+        if loop is not None and (loop is self._core.home.loop or tool.returns_awaitable):
             return self.call_function(tool, args, named)
         call = self._call(tool, dict(tool.signature.bind(*args, **named).arguments))
         is_in_transaction = call.is_in_database_transaction()
         try:
+            if loop is not None:
+                return call_wrapper(call, call.body_of(args, named), loop)
             return call.plain_answer(call.run_blocking(call.body_of(args, named)))
         except NotDone as error:
             not_done = error

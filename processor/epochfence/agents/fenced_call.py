@@ -1,8 +1,10 @@
 """One call of a fenced function. It makes the core's request from Python values, and the answer from the call's end."""
 
+import asyncio
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
@@ -49,7 +51,7 @@ from epochfence.calls.transactions import InnerCall
 from epochfence.clients.function_runner import NoEffect, OfLoop, end_of, records_messages
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
-from epochfence.clients.returned_work import require_has_run, run_to_end
+from epochfence.clients.returned_work import require_has_run, run_to_end, truth_of
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import EpochfenceError, MisplacedError, UsageError
@@ -176,6 +178,11 @@ class FencedCall:
         self._loop, request = None, self._request(body, names)
         with self._ending():
             return self._core.wait_for(lambda: self._in_home(request), self.tool.name)
+
+    def start_in_fences_loop(self, body: Callable[[RunningCall], Any]) -> "Future[Ended]":
+        """`run` for a thread that blocks its own event loop for a part of the call."""
+        self._loop = None
+        return asyncio.run_coroutine_threadsafe(self.run(body), self._core.home.loop)
 
     def _of_arguments(self, function: Callable[[dict[str, Any]], Any] | None) -> Any:
         if function is None:
@@ -497,7 +504,7 @@ class FencedCall:
             self.tool.warn_once(
                 "this tool's answer cannot be stored, so a repeated call and the undo do not get it",
                 why=said[NOT_STORED],
-                what_to_do="return JSON values, a dataclass or a Pydantic model",
+                what_to_do="return JSON values, a dataclass or a Pydantic model. An iterator is read outside the fence",
             )
         elif CONVERTED in said:
             self.tool.warn_once("this tool's answer is stored as JSON values, so a repeated call gets another type")
@@ -505,7 +512,7 @@ class FencedCall:
             self.tool.warn_once(
                 "the annotation cannot rebuild this tool's answer, so a repeated call gets another value"
             )
-        if self.tool.refused is not None and self.tool.refused(returned):
+        if self.tool.refused is not None and truth_of(self.tool.refused(returned)):
             raise NoEffect(said | {"refused": True})
         self._returned_payload = payload
         return self._returned_payload

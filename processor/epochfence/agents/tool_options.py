@@ -111,6 +111,8 @@ class FencedTool:
     max_attempts: int | None = None
     has_settle: bool = False
     """Whether the author has set `settle`."""
+    returns_awaitable: bool = False
+    """Whether a wrapper around `async def` has been seen to pass its coroutine on."""
 
     @property
     def name(self) -> str:

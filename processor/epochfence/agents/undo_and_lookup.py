@@ -15,7 +15,7 @@ from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.function_runner import NoEffect, call_function
-from epochfence.clients.returned_work import require_has_run
+from epochfence.clients.returned_work import require_has_run, truth_of
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
 
@@ -41,7 +41,7 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
             stored, payload = stored_finding(tool.forms["return"], found)
         except NoBodyError:
             tool.reject_finding(f"a {type(found).__name__} without a JSON form")
-        if tool.refused is not None and tool.refused(found):
+        if tool.refused is not None and truth_of(tool.refused(found)):
             raise NoEffect(stored | {"refused": True})
         return payload
 

@@ -3,13 +3,16 @@ a forgotten `await`. Such work is awaited within the attempt. Work that cannot b
 """
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import is_dataclass
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
 from epochfence.clients.bodies import NoBodyError
+from epochfence.errors import UsageError
 
 _DEEPEST = 3
-"""The levels of lists and dicts in which a coroutine is looked for."""
+"""The levels of lists, dicts and dataclasses in which such work is looked for."""
 
 
 async def run_to_end(returned: Any) -> Any:
@@ -24,10 +27,18 @@ async def run_to_end(returned: Any) -> Any:
 
 def require_has_run(function: Callable[..., Any], returned: object) -> None:
     """Raise NoBodyError for the generator of the function's own body, and for a collection with a coroutine."""
-    if _is_own_generator(function, returned):
-        raise NoBodyError(returned, "the tool's body has not run. It must return its answer, not yield it")
-    if _holds_coroutine(returned, _DEEPEST):
-        raise NoBodyError(returned, "a coroutine in it has not run. Await it in the tool")
+    for part in _lazy_parts(returned, _DEEPEST):
+        if _is_own_generator(function, part):
+            raise NoBodyError(returned, "the tool's body has not run. It must return its answer, not yield it")
+        if inspect.iscoroutine(part) and inspect.getcoroutinestate(part) == inspect.CORO_CREATED:
+            raise NoBodyError(returned, "a coroutine in it has not run. Await it in the tool")
+
+
+def truth_of(answer: object) -> bool:
+    """A predicate's answer. Raises UsageError for an awaitable, which would always be true."""
+    if inspect.isawaitable(answer):
+        raise UsageError("a predicate has returned an awaitable: make it a plain function")
+    return bool(answer)
 
 
 def _is_own_generator(function: Callable[..., Any], returned: object) -> bool:
@@ -36,8 +47,17 @@ def _is_own_generator(function: Callable[..., Any], returned: object) -> bool:
     return inspect.isasyncgen(returned) and inspect.isasyncgenfunction(inspect.unwrap(function))
 
 
-def _holds_coroutine(value: object, levels: int) -> bool:
-    if not isinstance(value, dict | list | tuple):
-        return inspect.iscoroutine(value) and inspect.getcoroutinestate(value) == inspect.CORO_CREATED
-    items = value.values() if isinstance(value, dict) else value
-    return levels > 0 and any(_holds_coroutine(item, levels - 1) for item in items)
+def _lazy_parts(value: Any, levels: int) -> Iterator[object]:
+    if isinstance(value, CoroutineType | GeneratorType | AsyncGeneratorType):
+        yield value
+    elif levels:
+        for item in _items_of(value):
+            yield from _lazy_parts(item, levels - 1)
+
+
+def _items_of(value: Any) -> Iterable[object]:
+    if isinstance(value, dict):
+        return value.values()
+    if isinstance(value, list | tuple):
+        return value
+    return vars(value).values() if is_dataclass(value) and hasattr(value, "__dict__") else ()

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import inspect
 from contextlib import suppress
+from dataclasses import make_dataclass
 
 import httpx
 import pytest
@@ -13,6 +14,8 @@ from epochfence.clients import MemoryJournal, Planner, ToolGateway
 from epochfence.errors import UsageError
 from tests.support.logs.shop import scene
 from tests.unit.calls.test_refusals import BY_KEY, LONG_S, Backend, both_modes, now, play
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
 
 def timed(function):
@@ -74,6 +77,38 @@ async def test_a_thread_gets_from_a_decorated_async_tool_what_it_gets_without_th
 
 
 @scene
+async def test_a_decorated_async_tool_runs_in_its_callers_event_loop(shop):
+    async def book(seat: int) -> int:
+        if not seat:
+            raise PermissionError
+        return id(asyncio.get_running_loop())
+
+    def blocking(seat):
+        return seat
+
+    options = {"undo": None, "key": "seat", "no_effect": PermissionError, "resource": lambda args: "plane"}
+    passed_on, refusing = (fenced(name=name, **options)(timed(book)) for name in "ab")
+    run_to_its_end = fenced(**options)(functools.wraps(book)(blocking))
+
+    async def application():
+        assert await asyncio.gather(passed_on(1), passed_on(2)) == [id(asyncio.get_running_loop())] * 2
+        assert run_to_its_end(3) == 3
+        with pytest.raises(PermissionError):
+            await refusing(0)
+
+    await shop.open(passed_on, refusing, run_to_its_end)
+    await asyncio.to_thread(asyncio.run, application())
+
+
+@pytest.mark.parametrize(("option", "plan"), [("no_effect", ["write", KeyError()]), ("refused", ["write"])])
+@scene
+async def test_a_predicate_that_returns_a_coroutine_is_not_true(shop, option, plan):
+    backend = Backend(plan)
+    heard, _ = await play(shop, backend.tool(**{option: lambda _: asyncio.sleep(0, result=False)}))
+    assert (heard.is_without_effect, backend.rows) == (False, {})
+
+
+@scene
 async def test_a_record_that_awaits_to_itself_is_an_answer(shop):
     class Record(dict):
         def __await__(self):
@@ -98,9 +133,12 @@ def lists_coroutines(seat):
     return {"sent": [asyncio.sleep(0, seat)]}
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def holds_coroutine(seat):
+    return make_dataclass("Receipt", ["sent"])(asyncio.sleep(0, seat))
+
+
 @pytest.mark.parametrize("options", [{}, BY_KEY])
-@pytest.mark.parametrize("body", [yields, yields_async, lists_coroutines])
+@pytest.mark.parametrize("body", [yields, yields_async, lists_coroutines, holds_coroutine])
 @scene
 async def test_work_that_cannot_be_awaited_is_no_success(shop, body, options, caplog):
     heard, took = await play(shop, fenced(undo=Backend().remove, **options)(forgets_await(body)))

@@ -12,6 +12,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from epochfence.clients.returned_work import truth_of
 from epochfence.clients.tool_errors.authorship import is_authors_class, is_raised_by_author, note_declaring_package
 from epochfence.clients.tool_errors.classification import (
     classify,
@@ -59,7 +60,7 @@ def _apply(test: ErrorTest, error: BaseException) -> bool | type[Exception]:
     if isinstance(test, type):
         return isinstance(error, test)
     try:
-        return isinstance(error, Exception) and bool(test(error))
+        return isinstance(error, Exception) and truth_of(test(error))
     except Exception as failure:  # noqa: BLE001 - the user's predicate cannot tell
         return type(failure)
 
@@ -90,7 +91,7 @@ class NoEffectDeclaration:
         results = [_apply(test, error) for test in self._tests]
         for result in results:
             if isinstance(result, type):
-                self._warn_once("a predicate of no_effect has raised", result, "let it accept any exception")
+                self._warn_once("a predicate of no_effect has raised", result, "let it return a bool for any exception")
         kind, response = classify(error)
         if True in results:
             message = "no_effect names what may be the error of a lost request, so its call is in doubt"
