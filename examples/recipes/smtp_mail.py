@@ -10,7 +10,7 @@ from epochfence.agents import Fence, fenced, is_refusal, this_call
 DOMAIN = "example.com"
 
 
-@fenced(undo=None, in_doubt="finish", no_effect=is_refusal, key=lambda args: args["order"], timeout=30)
+@fenced(undo=None, in_doubt="finish", no_effect=is_refusal, key="order", timeout=30)
 def send_ticket(order: int, to: str) -> str:
     message = EmailMessage()
     message["Message-ID"] = f"<{this_call().uuid}@{DOMAIN}>"
