@@ -20,6 +20,7 @@ from epochfence.log.file import archived, records
 from epochfence.log.file.database import LogFile
 from epochfence.operations import archive_file, archive_folder
 from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.conventions.ledgers import key_use
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Verdict
 from epochfence.settings import load_settings
@@ -348,3 +349,21 @@ def test_a_call_directly_after_a_restart_does_not_hold_earlier_calls_back(path, 
         done = log.archive(tmp_path / "archive", 5)
         assert (done.decisions, done.delayed) == (24, 0)
         assert (is_remembered(log, "first/0"), is_remembered(log, "second/0")) == (False, True)
+
+
+def test_the_use_of_a_key_outlives_its_archived_call(path, tmp_path):
+    undone = []
+
+    @fenced(undo=undone.append, key="order")
+    def pay(order: int) -> None: ...
+
+    with FastLog(path, 20) as log:
+        (paid,) = log.calls(["key/pay/7"])
+        log.send(log.entry(key_use("key/pay/7").name, b'{"incarnation":%d}' % paid.incarnation, 30 * DAY_MS))
+        log.calls(OLD)
+        log.now_ms += 19 * DAY_MS
+        log.archive(tmp_path / "archive", 5)
+        assert not any(is_remembered(log, call_id) for call_id in ["key/pay/7", *OLD])
+    with Fence.start([pay], connection=f"file:{path}") as fence:
+        pay(7)
+        assert ("same key" in str(fence.undo_blocking("key/pay/7")), undone) == (True, [])

@@ -65,6 +65,21 @@ def test_in_time(agent: Agent) -> None:
     run(scene())
 
 
+def test_an_equal_key_with_other_arguments(agent: Agent) -> None:
+    agent.conversation.options["key"] = lambda args: "one seat for the trip"
+    agent.conversation.book = agent.conversation.tool()
+
+    async def scene() -> None:
+        async with agent.process() as fence:
+            await agent.conversation.turn(fence, booked(), "done")
+            *_, other = await agent.conversation.turn(fence, booked("call_1", 14), "done")
+            *_, equal = await agent.conversation.turn(fence, booked("call_2"), "done")
+        assert ("did not run" in other, "differ: seat." in other, "12" in other) == (True, True, False)
+        assert (equal, agent.seats.starts) == ("seat 12 is yours", [12])
+
+    run(scene())
+
+
 def test_slower_than_its_deadline(agent: Agent) -> None:
     async def scene() -> None:
         async with agent.process() as fence:

@@ -91,3 +91,12 @@ def test_the_file_of_release_0_3_0_goes_on_and_another_schema_only_writes_its_ca
     for schema_id, again in ((1, {}), (2, {"7": State.DONE}), (2, {})):
         with OutcomeStore(path, "topics", keeps_answers=False, schema_id=schema_id) as store:
             assert (store.positions(), due(store)) == ({0: 2}, again)
+
+
+def test_the_file_of_release_0_5_0_gains_its_table_and_goes_on(tmp_path):
+    with OutcomeStore(tmp_path / "state", "topics", keeps_answers=False) as store:
+        store.take(decided(call(), result(1)), {0: 2})
+    with closing(sqlite3.connect(tmp_path / "state")) as database:
+        database.execute("DROP TABLE earlier_stories")
+    with OutcomeStore(tmp_path / "state", "topics", keeps_answers=False) as store:
+        assert (store.positions(), due(store)) == ({0: 2}, {"7": State.DONE})

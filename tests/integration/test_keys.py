@@ -1,0 +1,33 @@
+"""A key on Kafka: with other arguments, and after it has expired."""
+
+import pytest
+
+from epochfence.agents import Fence, KeyConflictWarning, fenced, this_call
+from epochfence.settings import load_settings
+from tests.support.servers.corner import Corner, until
+
+
+def test_a_key_merges_no_requests_before_or_after_its_expiry(cluster, prefix, tmp_path):
+    requests, undone = [], []
+
+    @fenced(undo=undone.append, key="order")
+    def pay(order: int, cents: int) -> int:
+        requests.append(this_call().uuid)
+        return cents
+
+    def runs_again():
+        pay(7, 100)
+        return len(requests) > 1
+
+    with Corner(cluster, prefix, tmp_path, partitions=1, retention_ms=20_000) as corner:
+        processor = corner.apply().processor()
+        processor.start()
+        processor.wait_ready()
+        settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
+        with Fence.start([pay], connection=settings) as fence:
+            pay(7, 100)
+            with pytest.warns(KeyConflictWarning, match="cents"):
+                assert pay(7, 200) == 100
+            until(runs_again, "the key has expired", 120)
+            assert "same key" in str(fence.undo_blocking("key/pay/7"))
+    assert (len(set(requests)), undone) == (1, [])
