@@ -36,7 +36,7 @@ from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS as KEEP
 from epochfence.protocol.conventions.ledgers import as_label as as_label
 from epochfence.protocol.conventions.relations import ROLLBACK as ROLLBACK
 from epochfence.protocol.conventions.relations import TRANSACTION as TRANSACTION
-from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.conventions.relations import order_of, undo_id
 from epochfence.protocol.events import ToolCall
 from epochfence.system.asyncio_compat import timeout
 from epochfence.wire.routing import partition_of
@@ -255,9 +255,17 @@ class CallLog:
         if not isinstance(state, Committed):
             return state, None
         undo = await self.state(undo_id(state.call_id))
-        if undo is not None and not isinstance(undo, Cancelled):
+        if undo is not None and not isinstance(undo, Cancelled) and await self.is_undo_of(undo, state):
             return state, undo
         return (state if await self.state(state.call_id) == state else None), None
+
+    async def is_undo_of(self, undo: Opened, success: Committed) -> bool:
+        """False for the undo of an expired call with the success's id. An undo is remembered longer than its call."""
+        try:
+            order = order_of((await self.tool_call(undo.call_id, undo.incarnation)).labels)
+        except LogError:
+            return True
+        return order is None or order.incarnation == success.incarnation
 
     async def has_effect(self, call_id: str) -> bool | None:
         """Whether an effect of the call may stand. None if the log does not know the call."""

@@ -9,6 +9,7 @@ from pydantic import BaseModel, SecretStr
 
 from epochfence.agents import Fence, KeyConflictWarning, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
+from epochfence.calls.tools import PersonNeeded
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
 from tests.support.logs.shop import scene
@@ -277,3 +278,21 @@ async def test_an_unlogged_value_that_the_first_call_lacked_is_a_conflict(shop):
     await pay(7, None)
     with pytest.raises(KeyConflictWarning, match="card"):
         await pay(7, "4111")
+
+
+@pytest.mark.parametrize("key", [None, "order"])
+@scene(retention_ms=DAY_MS)
+async def test_the_undo_of_an_expired_call_is_not_taken_for_that_of_the_next_with_its_id(shop, key):
+    async def refuse(undo):
+        raise PersonNeeded("it is final")
+
+    mail, add = Mail(), shop.tool()
+    fence = await shop.open(add, send := mail.tool(key=key, undo=refuse))
+    await shop.ask(fence, send, 7, "ada@", step="mail")
+    await fence.rollback("trip")
+    await shop.pass_hours(25)
+    await shop.ask(fence, add, "a")
+    for _ in range(2):
+        assert await shop.ask(fence, send, 7, "ada@", step="mail") == "sent to ada@"
+    assert "an expired call with the same id" in str(await fence.rollback("trip"))
+    assert (len(mail.uuids), shop.changed) == (2, {})

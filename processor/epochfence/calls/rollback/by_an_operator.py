@@ -242,7 +242,11 @@ class PersonsUndo:
         if not isinstance(state, Committed):
             state = await self._calls.state(found.call.call_id)
         if isinstance(state, Committed):
-            state = await self._calls.state(undo_id(state.call_id))
+            undo = await self._calls.state(undo_id(state.call_id))
+            is_its_undo = (
+                undo is not None and not isinstance(undo, Cancelled) and await self._calls.is_undo_of(undo, state)
+            )
+            state = undo if is_its_undo else None
         return None if isinstance(state, Permit | Cancelled) else state
 
     # ---- the request ------------------------------------------------------------------------------------------------

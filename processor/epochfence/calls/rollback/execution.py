@@ -100,6 +100,11 @@ class _Work:
     tools_of_nobody: set[str] = field(default_factory=set)
 
 
+class _ReusedIdError(UsageError):
+    def __init__(self, call_id: str) -> None:
+        super().__init__(f"{call_id!r} is the undo of an earlier call that had the same id")
+
+
 class RollbackExecutor:
     """Rolls calls back for one process.
 
@@ -355,7 +360,10 @@ class RollbackExecutor:
         with CallHistory(self._calls.connection, undo_id(found.call.call_id), with_reason=False) as history:
             compensated: Standing = found.state
             if isinstance(found.state, Committed):
-                compensated = await self._open_undo(step, found.state, work, history)
+                try:
+                    compensated = await self._open_undo(step, found.state, work, history)
+                except _ReusedIdError:
+                    return Obstacle(WhyNotUndone.ID_OF_ITS_UNDO_IS_TAKEN)
             if isinstance(compensated, Escalated) and await self._may_succeed_now(found, compensated, work):
                 await self._ask_again(compensated)
             if not work.wait:
@@ -389,6 +397,8 @@ class RollbackExecutor:
         key = call.idempotency_key or str(ref_of(success))
         undo = replace(call, call_id=undo_id(call.call_id), idempotency_key=key, labels=labels)
         state = await self.open_for_nobody(undo, history)
+        if not isinstance(state, Permit | Cancelled) and not await self._calls.is_undo_of(state, success):
+            raise _ReusedIdError(undo.call_id)
         if not self._calls.forgets_by_time:
             return await self.cancel(state, history)
         state, _ = await asyncio.gather(self.cancel(state, history), note_undo(self._calls, ref_of(success)))
@@ -410,7 +420,7 @@ class RollbackExecutor:
         try:
             return known(await history.ask(call, self._calls.answer_timeout_ms))
         except CallConflictError:
-            raise UsageError(f"{call.call_id!r} is the undo of an earlier call that had the same id") from None
+            raise _ReusedIdError(call.call_id) from None
 
     async def cancel(self, state: Standing, history: CallHistory) -> Standing:
         """Cancel a call that `open_for_nobody` has opened, unless another process has done so."""

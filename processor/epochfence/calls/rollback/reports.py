@@ -18,6 +18,7 @@ class WhyNotUndone(Enum):
     OTHER_TOOL = "this fence does not have its tool"
     NO_PROCESS_HAS_THE_TOOL = "this fence does not have its tool, and no other has begun the undo. It needs a person"
     FORGOTTEN = "the log has forgotten the call, or never knew it"
+    ID_OF_ITS_UNDO_IS_TAKEN = "the log still has the undo of an expired call with the same id"
     REFUSED = "{}"
     """The undo has run and was refused. The detail is the text of its refusal."""
 
