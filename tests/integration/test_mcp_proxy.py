@@ -312,7 +312,8 @@ def test_a_cancelled_call_is_undone_and_not_answered(seats: Fence, client: Clien
 
 def test_a_second_call_with_the_same_key_gets_the_standing_result(seats: Fence, client: Client) -> None:
     first = client.call("book-order", seat="key 1", order="o1")
-    assert client.call("book-order", seat="key 2", order="o1") == first
+    assert client.call("book-order", seat="key 1", order="o1") == first
+    assert "differ: seat." in words(client.call("book-order", seat="key 2", order="o1"))
     assert "key 2" not in seats.held()
     assert "it needs $.arguments.order" in words(client.call("book-order", seat="key 3"))
 
@@ -335,8 +336,8 @@ def test_a_result_that_is_too_large_for_the_log_reaches_the_client_whole(seats: 
 
 
 def test_two_calls_at_once_with_one_key_are_one(seats: Fence, client: Client) -> None:
-    numbers = [client.begin("book-order", seat=f"twin {n}", order="o3", say_when="o3 is said") for n in range(2)]
-    until(lambda: "book twin 0" in seats.done() or "book twin 1" in seats.done(), "one of them")
+    numbers = [client.begin("book-order", seat="twin", order="o3", say_when="o3 is said") for _ in range(2)]
+    until(lambda: "book twin" in seats.done(), "one of them")
     seats.let("o3 is said")
     first, second = (client.result(number)["structuredContent"]["reference"] for number in numbers)
     assert first == second

@@ -50,10 +50,11 @@ def test_a_key_belongs_to_an_account(shop: Fence) -> None:
     first = book("1", **ADA)
     assert "another token has made the same call" in book("1", **BOB)
     assert "reference" in book("2", **BOB)
-    assert book("3", **ADA, TERM_SESSION_ID="another terminal") == first
+    assert book("1", **ADA, TERM_SESSION_ID="another terminal") == first
+    assert "differ: seat." in book("3", **ADA)
     assert "It is not known whether both have one account" in book("4", **ADA, STAGE="test")
     shop.config.write_text(shop.config.read_text().replace("env =", 'account = ["SHOP_TOKEN"]\nenv ='))
-    assert book("5", **ADA, STAGE="test") == first
+    assert book("1", **ADA, STAGE="test") == first
     assert (seats_of(shop, ADA), seats_of(shop, BOB)) == (["1"], ["2"])
 
 

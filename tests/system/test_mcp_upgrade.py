@@ -80,8 +80,10 @@ def test_a_key_of_the_released_version_has_no_second_effect(fence: Fence, releas
     assert ids_of_keys(fence) == RELEASED_IDS
     with fence.client(SHOP_TOKEN="t") as client:
         keys = ("undone", "o1", {"a": 1, "b": [2]})
-        assert [words(client.call("book-order", seat="3", order=key)) for key in keys] == first
-        assert len(client.call("big", size=1, order="large")["structuredContent"]["data"]) == 1_000_000
+        repeats = [client.call("book-order", seat=seat, order=key) for seat, key in zip("122", keys, strict=True)]
+        assert list(map(words, repeats)) == first
+        assert all("differ: seat." in words(client.call("book-order", seat="3", order=key)) for key in keys)
+        assert len(client.call("big", size=1_000_000, order="large")["structuredContent"]["data"]) == 1_000_000
     assert fence.held() == ["1", "2", "2"]
 
 

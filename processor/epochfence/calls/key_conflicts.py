@@ -40,7 +40,8 @@ class KeyConflict(NamedTuple):
 class KeyConflictError(EpochfenceError):
     """A request that refuses conflicts has met one. No tool has started. The message is for a model."""
 
-    def __init__(self, conflict: KeyConflict) -> None:
+    def __init__(self, conflict: KeyConflict, earlier: Standing) -> None:
+        self.earlier = earlier
         super().__init__(
             f"{conflict} Do not change the key to get around this: tell the user, and let the user decide."
         )

@@ -246,7 +246,7 @@ class Call:
         last = state if undo is None else await self._wait_for_state(undo.call_id, _has_no_undo_to_come)
         if state is None or not is_absent(last):
             self.conflict.report(self.request.tool.name)
-            raise KeyConflictError(self.conflict)
+            raise KeyConflictError(self.conflict, opened.state)
         self.conflict = None
         return _OpenedRun(state)
 

@@ -9,7 +9,9 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
+from epochfence.calls.call_log import Standing
 from epochfence.calls.finishing.remote_attempt import report_late_end
+from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.clients import Committed
 from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.mcp_proxy.config import ServerConfig
@@ -91,11 +93,19 @@ class CallOpener:
         identity = AccountKey(
             server, tool.name, canonical_json(key), call.session, body, self._bodies.whole, is_in_use, schema
         )
-        ended = await self._run_as(identity, call, tool, body)
+        try:
+            ended = await self._run_as(identity, call, tool, body)
+        except KeyConflictError as error:
+            await self._end_repetition(call, identity, error.earlier)
+            raise
         if isinstance(ended.outcome, Committed) and ended.run is None:
-            await self._bodies.note_call(ended.outcome.call_id, *call.bodies)  # a repetition has its own arguments
-            await identity.require_same_environment(self._calls.log, ended.outcome)
+            await self._end_repetition(call, identity, ended.outcome)
         return ended
+
+    async def _end_repetition(self, call: ProxiedCall, identity: AccountKey, earlier: Standing) -> None:
+        """Raises PerhapsRepeatedError, so that a client learns nothing of a call that may be another account's."""
+        await self._bodies.note_call(earlier.call_id, *call.bodies)  # a repetition has its own arguments
+        await identity.require_same_environment(self._calls.log, earlier)
 
     async def _is_in_use(self, server: ServerConfig, account: str) -> bool:
         """Whether a client of an account is connected with a token that works. Only a URL can refuse a token."""

@@ -1,0 +1,27 @@
+"""The stored form of the entries that format version 6 adds."""
+
+import pytest
+
+from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat, KeyUse, heartbeats, key_use
+
+CALL = CallRef("key/pay/7", 3)
+
+
+@pytest.mark.parametrize(
+    ("use", "fields", "is_other"),
+    [
+        (KeyUse(3), {"incarnation": 3}, False),
+        (KeyUse(0), {"incarnation": 0}, True),
+        (KeyUse(None), {"incarnation": None}, False),
+        (KeyUse(None, "k"), {"incarnation": None, "key": "k"}, True),
+    ],
+)
+def test_the_use_of_a_key(use, fields, is_other):
+    ledger = key_use(CALL.call_id)
+    assert (ledger.name, use.to_fields(), ledger.parse(fields)) == ("key/~used/key/pay/7", fields, use)
+    assert use.is_other_than(CALL) == is_other
+
+
+@pytest.mark.parametrize(("beat", "fields"), [(Heartbeat(), {}), (Heartbeat(2_000), {"paused_ms": 2_000})])
+def test_a_heartbeat_with_and_without_a_pause(beat, fields):
+    assert (beat.to_fields(), heartbeats(CALL).parse(fields)) == (fields, beat)
