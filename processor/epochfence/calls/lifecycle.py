@@ -233,6 +233,9 @@ class Call:
         """Compare the arguments with those of the call that has this key. Raises KeyConflictError."""
         if opened.sent is None:
             self.conflict = await find_conflict(self._calls, self._identity, opened.state)
+        may_stand = not is_absent(opened.state)
+        if self._prerequisites.has_business_key and may_stand and not isinstance(opened.state, Cancelled):
+            await used_keys.warn_if_repeat(self._calls, ref_of(opened.state))
         if not self._identity.refuses_conflicts:
             return opened
         if self.conflict is None:

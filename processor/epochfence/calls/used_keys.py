@@ -30,13 +30,23 @@ async def record_start(calls: CallLog, call: CallRef) -> bool:
     newest = await ledger.newest(head)
     if newest is not None and newest.entry.is_other_than(call):
         use = newest.entry
-        log.warning(
-            "a tool runs again for an expired key, with the same UUID. Its backend may drop the request or repeat it",
-            call_id=call.call_id,
-            what_to_do="if the effect may recur, put its period into the key. Otherwise raise retention_ms",
-        )
+        _warn_of_repeat(call)
     await ledger.append(use, keep_ms=KEEP_MS)
     return use.is_other_than(call)
+
+
+async def warn_if_repeat(calls: CallLog, call: CallRef) -> None:
+    """For a request that joins a call. Its answer may be the expired call's, from the backend or from a lookup."""
+    if await has_earlier_effect(calls, call):
+        _warn_of_repeat(call)
+
+
+def _warn_of_repeat(call: CallRef) -> None:
+    log.warning(
+        "a call repeats an expired key, with the same UUID. Its backend may drop the request or repeat the effect",
+        call_id=call.call_id,
+        what_to_do="if the effect may recur, put its period into the key. Otherwise raise retention_ms",
+    )
 
 
 async def record_no_effect(calls: CallLog, call: CallRef) -> None:

@@ -4,10 +4,11 @@ A call_id names no single call here, so each record of the backend also has the 
 """
 
 import asyncio
+import logging
 import random
 import warnings
-from collections import defaultdict
 from contextlib import AsyncExitStack, suppress
+from logging.handlers import BufferingHandler
 from typing import NamedTuple
 
 from epochfence.agents import Fence, KeyConflictWarning, NotDone, fenced, this_call
@@ -59,8 +60,7 @@ class ReusedIds:
         self.alerts = []
         self._records = []
         self._fates = []
-        self._calls_by_uuid = defaultdict(list)
-        self._starts = 0
+        self._logged = BufferingHandler(10_000)
         self._machines = []
 
     def _draw(self, chance):
@@ -80,6 +80,8 @@ class ReusedIds:
     async def run(self):
         warnings.simplefilter("error", KeyConflictWarning)
         self._logs = [MemoryCluster(1, parameters=Parameters(_RETENTION_S * 1000)) for _ in range(2)]
+        logging.disable(logging.NOTSET)
+        logging.getLogger().addHandler(self._logged)
         try:
             async with AsyncExitStack() as stack:
                 watchers = {}
@@ -90,6 +92,8 @@ class ReusedIds:
                 for request in self._requests:
                     await self._play(request, watchers[request.log])
         finally:
+            logging.disable(logging.CRITICAL)
+            logging.getLogger().removeHandler(self._logged)
             self.faults = tuple(self.faults)  # the crashed processes go on now, so that they can end
             for machine in self._machines:
                 machine.stop_before(None, None)
@@ -114,7 +118,7 @@ class ReusedIds:
 
     async def _process(self, machine, request):
         paint = self._tool(request.log)
-        starts = self._starts
+        self._logged.flush()
         async with (
             machine.connect(self._logs[request.log]) as connection,
             Fence.open([paint], connection=connection, on_attention=self.alerts.append) as fence,
@@ -124,15 +128,10 @@ class ReusedIds:
             except (NotDone, PermissionError, KeyConflictWarning) as error:
                 heard = repr(error)
             self.trace.append(f"{request} hears {heard}")
-            has_reached_backend = self._options["key"] and self._starts > starts
-            if heard in ("red", "blue") and heard != request.text and not has_reached_backend:
-                self._judge_other_answer(request)
-
-    def _judge_other_answer(self, request):
-        """Only the backend's own answer for an expired key may be that of other arguments. The fence logs that case."""
-        is_expired_key = self._options["key"] and any(len(set(calls)) > 1 for calls in self._calls_by_uuid.values())
-        if not is_expired_key:
-            self._fault("dropped untold", str(request))
+            # For an expired key the backend decides, and the fence can only log that it may drop the request.
+            is_warned = any("expired key" in record.getMessage() for record in self._logged.buffer)
+            if heard in ("red", "blue") and heard != request.text and not is_warned:
+                self._fault("dropped untold", str(request))
 
     def _fault(self, kind, detail):
         if isinstance(self.faults, list):
@@ -157,8 +156,6 @@ class ReusedIds:
             call = this_call()
             record = Record(call.uuid, (log, call.call_id, call.token.incarnation), text)
             fate = self._fates.pop() if self._fates else "healthy"
-            self._starts += 1
-            self._calls_by_uuid[call.uuid].append(record.call)
             self.trace.append(f"{record}: {fate}")
             if fate == "refused":
                 raise PermissionError

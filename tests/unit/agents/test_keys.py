@@ -218,7 +218,7 @@ async def test_the_undo_of_an_expired_keys_repeat_is_escalated(shop, in_doubt, h
     assert (mail.addresses, len(set(mail.uuids)), len(mail.uuids) > 1) == (["ada@"], 1, True)
     assert ["same key" in alert.cause for alert in alerts] == [True]
     assert "being undone" not in str(heard)
-    assert "runs again for an expired key" in caplog.text
+    assert "repeats an expired key" in caplog.text
 
 
 @pytest.mark.parametrize("error", [PermissionError(), ConnectionResetError()])
