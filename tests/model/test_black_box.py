@@ -53,7 +53,7 @@ def test_the_judge_notices(fault, kind):
 
 
 def test_reused_ids_merge_no_requests():
-    assert {seed: faults for seed in (*range(100), 1819, 1982) if (faults := play_reused_ids(seed).faults)} == {}
+    assert {seed: faults for seed in (*range(100), 1819, 1982, 2825) if (faults := play_reused_ids(seed).faults)} == {}
 
 
 @pytest.mark.parametrize(

@@ -296,3 +296,14 @@ async def test_the_undo_of_an_expired_call_is_not_taken_for_that_of_the_next_wit
         assert await shop.ask(fence, send, 7, "ada@", step="mail") == "sent to ada@"
     assert "an expired call with the same id" in str(await fence.rollback("trip"))
     assert (len(mail.uuids), shop.changed) == (2, {})
+
+
+@scene
+async def test_a_repeated_step_with_other_arguments_does_not_get_the_late_answer_of_its_first_call(shop):
+    mail = Mail()
+    fence = await shop.open(send := mail.tool(key=None, in_doubt="finish", timeout=0.2, max_timeout=0.5))
+    for address in ("ada@", "bob@", "ada@", "bob@"):
+        heard = await shop.ask(fence, send, 7, address, step=1)
+        assert isinstance(heard, NotDone) or heard == f"sent to {address}"
+        await asyncio.sleep(60)
+    assert mail.addresses == ["ada@", "bob@"]

@@ -25,7 +25,7 @@ from epochfence.calls.finishing.tries_ledger import stored_ending
 from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.tools import Tool
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Committed, Compensating, Escalated, Failed, KeptAnswer, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, KeptAnswer, Permit
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold, ConversationEntry
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
@@ -59,6 +59,8 @@ class Index:
     """For the first call_id of each call: the place of its first request in its list of `requests`."""
     succeeded: set[str] = field(default_factory=set)
     """The calls that this process has seen succeed without a fence, since their newest request."""
+    likenesses: dict[str, _Likeness | None] = field(default_factory=dict)
+    """By call_id. None if different requests have named it: an entry is sent before its id is known to be free."""
 
     def take(self, numbered: Numbered[ConversationEntry]) -> None:
         """Take the next entry. An entry that was taken before changes nothing."""
@@ -66,6 +68,8 @@ class Index:
             return
         self.entries = numbered.number
         entry = numbered.entry
+        if isinstance(entry, CallRequested):
+            self._note_likeness(entry)
         if isinstance(entry, CallRequested) and entry.target is not None:
             likeness = entry.tool, entry.target, entry.outer
             equal = self.requests.setdefault(likeness, [])
@@ -76,6 +80,11 @@ class Index:
             self.left_at.setdefault(entry.call_id, numbered.number)
         elif isinstance(entry, CallTold):
             self.told.add(entry.call_id)
+
+    def _note_likeness(self, entry: CallRequested) -> None:
+        likeness = entry.tool, entry.target, entry.outer
+        if self.likenesses.setdefault(entry.call_id, likeness) != likeness:
+            self.likenesses[entry.call_id] = None
 
     def before(self, own: CallRequested) -> Iterator[Numbered[CallRequested]]:
         """The equal calls that were requested before the first request for this one, the newest first."""
@@ -129,17 +138,15 @@ class EqualCalls:
         `head`: the conversation's state, after the entry of `own` if that is written.
         `replaces`: the run that `own` is to replace, because that run was given up without an effect (rule 3).
         """
-        index = self._index_of(conversation, head.incarnation)
-        if head.accepted and head.count == index.entries + 1:
-            index.take(Numbered(head.count, head.now_ms, own))  # the only new entry is that of this request
-        else:
-            for numbered in await self._calls.ledger(ledgers.conversation(conversation)).entries(head, index.entries):
-                index.take(numbered)
-        if replaces is not None:
-            for later in index.since_left(own, replaces):
-                if await self._calls.has_effect(later.entry.call_id):
-                    return later.entry.first_id
+        index = await self._updated_index(conversation, head, own)
+        for later in [] if replaces is None else index.since_left(own, replaces):
+            if await self._names_another_call(later.entry, index, tool):
+                continue
+            if await self._calls.has_effect(later.entry.call_id):
+                return later.entry.first_id
         for earlier in index.before(own):
+            if await self._names_another_call(earlier.entry, index, tool):
+                continue
             if earlier.entry.call_id in index.succeeded and earlier.entry.call_id not in index.left_at:
                 break  # its caller has got the answer (rule 2)
             state = await self._state_after_its_caller(earlier, index, tool)
@@ -148,9 +155,36 @@ class EqualCalls:
             if not _has_not_started(state):
                 break
         for earlier in index.left_before(own):
+            if await self._names_another_call(earlier.entry, index, tool):
+                continue
             if await self._is_untold(await self._calls.state(earlier.entry.call_id), index, tool):
                 return earlier.entry.first_id
         return None
+
+    async def _updated_index(self, conversation: str, head: LedgerHead, own: CallRequested) -> Index:
+        index = self._index_of(conversation, head.incarnation)
+        if head.accepted and head.count == index.entries + 1:
+            index.take(Numbered(head.count, head.now_ms, own))  # the only new entry is that of this request
+        else:
+            for numbered in await self._calls.ledger(ledgers.conversation(conversation)).entries(head, index.entries):
+                index.take(numbered)
+        return index
+
+    async def _names_another_call(self, entry: CallRequested, index: Index, tool: Tool) -> bool:
+        """Whether the call with the entry's id is not the one that the entry has requested."""
+        if index.likenesses[entry.call_id] is not None:
+            return False
+        state = await self._calls.state(entry.call_id)
+        if state is None or isinstance(state, Cancelled):
+            return False
+        call = await self._calls.tool_call(state.call_id, state.incarnation)
+        is_other_tool = self._scope_of(call.tool) != self._scope_of(entry.tool)
+        return is_other_tool or target_digest(tool.target(call.arguments or b"")) != entry.target
+
+    def _scope_of(self, name: str) -> str:
+        """Equal for the present and the earlier names of a tool."""
+        tool = self._unfinished.tools.get(name)
+        return name if tool is None else tool.target_scope or name
 
     def has_every_request_followed(self, conversation: str, own: CallRequested, followed: str) -> bool:
         """Whether earlier requests for `own` must also have found `followed`, which `to_follow` has just returned.
