@@ -21,6 +21,9 @@ from epochfence.text.printable import printable
 if TYPE_CHECKING:
     from types import ModuleType
 
+REPEAT_AFTER_S = 30.0
+"""The time between two lines about a failure that lasts."""
+
 _later: list[Callable[[], None]] = []
 """Configures the logs before the first line. See `configure_logs_later`."""
 
