@@ -20,10 +20,15 @@ _WITHIN_A_TEXT = re.compile(
     rf"|(?i:{_ASSIGNED_NAMES}|[?&]key)=[\"']?)"
     r"([^\s@&;\"']+)"
 )
+_SHELL_VALUE = r"[\"']?((?<=\")[^\"\n]+(?=\")|(?<=')[^'\n]+(?=')|[^\s\"'-][^\s\"']*)"
 _NAMED_VALUES = (
     re.compile(r"[\"']([\w-]{1,64})[\"']: ?[\"']((?:[^\"'\\]|\\.)+)"),  # a member of a printed object
-    re.compile(r"(?<!\S)--([\w-]{1,64})[ =][\"']?([^\s\"'-][^\s\"']*)"),  # an option of a command
+    re.compile(rf"(?<!\S)--([\w-]{{1,64}})[ =]{_SHELL_VALUE}"),  # an option of a command
+    re.compile(rf"(?<!\S)([A-Z][A-Z\d_]{{1,63}})={_SHELL_VALUE}"),  # a variable of a command
+    re.compile(r"(?:-H|--header)[ =][\"']?([\w-]{1,64}): ?([^\"'\n]+)"),
 )
+_NAMED_ITEM = re.compile(r"([\w.-]{1,64})(?:=|: ?)(.+)", re.DOTALL)
+_SUBCOMMAND = re.compile(r"(auth|secret|token|credential|cookie|pass|pin)s?")
 _IN_AN_ERROR = re.compile(
     r"(?<=://)[^\s/@]+(?=@)"  # the user and password of a URL
     r"|(?<=[?&])([\w.-]{1,64}=)[^\s&'\"]+"  # a value in a query
@@ -43,6 +48,20 @@ def secrets_in_text(text: str) -> list[str]:
     """The passwords of URLs, bearer tokens, and values as in `password=…`, `"password": "…"` and `--password …`."""
     named = [value for form in _NAMED_VALUES for name, value in form.findall(text) if is_secret_name(name)]
     return [*_WITHIN_A_TEXT.findall(text), *named]
+
+
+def secret_in_item(previous: str, item: str, *, is_command: bool) -> str:
+    """The end of a list's item that is a secret, by its own name or by the item before it. Empty if there is none.
+
+    A name without a dash counts only in a command, such as `HSET user password …`. Other lists may be lists of names.
+    """
+    is_name = previous.startswith("-") or (is_command and not _SUBCOMMAND.fullmatch(previous))
+    if is_name and re.fullmatch(r"[\w.-]+", previous) and is_secret_name(previous) and not item.startswith("--"):
+        return item
+    if previous in ("-u", "--user") and (login := re.fullmatch(r"[^\d:][^:]*:([^/].*)", item)):
+        return login[1]
+    named = _NAMED_ITEM.fullmatch(item)
+    return named[2] if named and is_secret_name(named[1]) else ""
 
 
 def secrets_in_command(command: list[str]) -> list[str]:

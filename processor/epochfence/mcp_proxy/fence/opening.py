@@ -21,6 +21,7 @@ from epochfence.mcp_proxy.fence.bodies import Bodies, as_canonical
 from epochfence.mcp_proxy.fence.core_terms import PausingTool
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
 from epochfence.mcp_proxy.fence.resources import resources_of
+from epochfence.mcp_proxy.fence.secret_masking import Secrets
 from epochfence.mcp_proxy.fence.undo_plan import Values, values_of_request
 from epochfence.mcp_proxy.fence.undo_tool_calls import Undoer
 from epochfence.mcp_proxy.json_paths import MISSING, fill
@@ -90,9 +91,8 @@ class CallOpener:
         self._last_session_with_key[account.name] = call.session
         is_in_use = partial(self._is_in_use, server)
         schema = call.session.tools.get(call.name, ListedTool(call.name)).takes
-        identity = AccountKey(
-            server, tool.name, canonical_json(key), call.session, body, self._bodies.whole, is_in_use, schema
-        )
+        read_body = partial(self._masked_body, call)
+        identity = AccountKey(server, tool.name, canonical_json(key), call.session, body, read_body, is_in_use, schema)
         try:
             ended = await self._run_as(identity, call, tool, body)
         except KeyConflictError as error:
@@ -101,6 +101,14 @@ class CallOpener:
         if isinstance(ended.outcome, Committed) and ended.run is None:
             await self._end_repetition(call, identity, ended.outcome)
         return ended
+
+    def _masked_body(self, call: ProxiedCall, stored: bytes | None) -> Values:
+        """An earlier call's body, to compare with this call. An earlier release or config may have masked less."""
+        body = self._bodies.whole(stored)
+        if "arguments" in body and body["arguments"] != call.secrets.arguments:
+            listed = call.session.tools.get(call.name)
+            body["arguments"] = Secrets(call.server, call.tool, listed, body["arguments"]).arguments
+        return body
 
     async def _end_repetition(self, call: ProxiedCall, identity: AccountKey, earlier: Standing) -> None:
         """Raises PerhapsRepeatedError, so that a client learns nothing of a call that may be another account's."""

@@ -6,15 +6,21 @@ that look like secrets by their schema or their name. A secret is masked in answ
 
 import json
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Any
 
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool, as_object, properties_of
-from epochfence.text.secret_masking import is_secret_name, secrets_in_command, secrets_in_text
+from epochfence.text.names import words_of
+from epochfence.text.secret_masking import is_secret_name, secret_in_item, secrets_in_command, secrets_in_text
 
 _SHORTEST_ECHO = 4
 """A shorter value is masked only as an argument, because it occurs in most texts."""
+_SWITCHES = ("true", "false")
+"""`USE_AUTH=true` must not mask each `true` of an answer."""
+_LABELS = {"name", "key", "field", "header", "variable", "option", "setting", "property", "attribute", "label"}
+_COMMANDS = {"command", "cmd", "arg", "argv", "argument"}
 
 
 class Secrets:
@@ -48,7 +54,7 @@ class Secrets:
         if isinstance(value, dict | list):
             for part in value.values() if isinstance(value, dict) else value:
                 self._hide(part)
-        elif type(value) in (str, int) and len(text := str(value)) >= _SHORTEST_ECHO:
+        elif type(value) in (str, int) and len(text := str(value)) >= _SHORTEST_ECHO and text not in _SWITCHES:
             self._texts |= {text, json.dumps(text)[1:-1], json.dumps(text, ensure_ascii=False)[1:-1], repr(text)[1:-1]}
         return MASK
 
@@ -60,11 +66,29 @@ class Secrets:
         if is_secret_name(name) or schema.get("format") == "password" or schema.get("writeOnly") is True:
             return value if value is None or isinstance(value, bool) else self._hide(value)
         if isinstance(value, dict):
-            names = {"value": str(value.get("name", value.get("key")))}  # as in {"name": "API_KEY", "value": "…"}
             fields = properties_of(schema)
-            return {key: self._guess(part, fields.get(key, {}), names.get(key) or key) for key, part in value.items()}
+            return {key: self._guess(part, fields.get(key, {}), _name_of(key, value)) for key, part in value.items()}
         if isinstance(value, list):
-            return [self._guess(part, as_object(schema.get("items"))) for part in value]
+            items = [self._guess(part, as_object(schema.get("items"))) for part in value]
+            if not name and len(items) == 2 and isinstance(items[0], str) and is_secret_name(items[0]):
+                return [items[0], self._hide(value[1])]  # one of a list of pairs
+            is_command = not _COMMANDS.isdisjoint(words_of(name))
+            return [self._guess_item(*pair, is_command=is_command) for pair in pairwise(["", *items])]
         if isinstance(value, str):
             self._hide(secrets_in_text(value))
         return value
+
+    def _guess_item(self, previous: Any, item: Any, *, is_command: bool) -> Any:
+        """An item of a list, with the mask for a value as in `["--token", "…"]` or `["DB_PASS=…"]`."""
+        if type(item) not in (str, int):
+            return item
+        secret = secret_in_item(previous if isinstance(previous, str) else "", str(item), is_command=is_command)
+        return str(item).removesuffix(secret) + self._hide(secret) if secret else item
+
+
+def _name_of(key: str, members: dict[str, Any]) -> str:
+    """The name that a member is judged by. Another member may give it, as in `{"name": "API_KEY", "value": "…"}`."""
+    if words_of(key)[-1:] != ["value"]:
+        return key
+    labels = [str(label) for other, label in members.items() if _LABELS.intersection(words_of(other)[-1:])]
+    return next(filter(is_secret_name, labels), key)
