@@ -162,6 +162,68 @@ async def test_a_log_without_ledgers_still_gives_a_retry_its_answer(world):
         assert (await client.call("add", value="a", after_s=100), world.open_calls) == ("entry 1", [])
 
 
+# ---- a note that the model cannot have read -------------------------------------------------------------------------
+
+
+async def get_a_note(client):
+    await client.give_up("add", TIMEOUT, **SLOW)
+    await asyncio.sleep(10)
+    assert "has succeeded" in (await client.read("entries"))[1]
+
+
+@pytest.mark.parametrize(("pause_s", "runs"), [(0, 1), (0.9, 1), (1.1, 2)])
+@pytest.mark.parametrize("sibling", [None, "entries", "mark"])
+@pytest.mark.parametrize("times_out", [False, True])
+@scene
+async def test_a_note_is_read_after_the_last_call_of_its_reply(world, pause_s, runs, sibling, times_out):
+    async with world.held() as fence:
+        await get_a_note(client := world.client(fence))
+        if sibling and times_out:
+            await client.give_up(sibling, TIMEOUT, value="b", after_s=30)
+        elif sibling:
+            assert len(await client.read(sibling, value="b", after_s=30.5)) == 1
+        await asyncio.sleep(pause_s)
+        await client.read("add", **SLOW)
+        assert world.journal.count("a") == runs
+
+
+@pytest.mark.parametrize("values", ["ab", "aa"])
+@scene
+async def test_a_note_in_the_answer_to_one_retry_does_not_let_the_next_retry_run(world, values):
+    async with world.held() as fence:
+        client = world.client(fence)
+        numbers = [await client.begin("add", value=value, after_s=5) for value in values]
+        await asyncio.sleep(1)
+        for number in numbers:
+            await client.cancel(number, TIMEOUT)
+        await asyncio.sleep(10)
+        for value in values:
+            await client.read("add", value=value, after_s=5)
+        assert sorted(world.journal) == list(values)
+
+
+@scene
+async def test_a_client_with_a_session_for_each_call_retries_beside_a_read(world):
+    async with world.held() as fence:
+        await die_during_a_call(world.client(fence))
+        await asyncio.sleep(10)
+        assert "has succeeded" in (await world.client(fence).read("entries"))[1]
+        assert await world.client(fence).call("add", **SLOW) == "entry 1"
+
+
+@pytest.mark.parametrize(("open_call", "notes"), [(None, 0), ("entries", 1), ("fail", 1)])
+@scene
+async def test_a_note_is_sent_again_if_its_client_dies_within_the_reply(world, open_call, notes):
+    async with world.held() as fence:
+        await get_a_note(client := world.client(fence))
+        if open_call:
+            await client.begin(open_call, after_s=5)
+            await asyncio.sleep(2)
+        client.die()
+        await asyncio.sleep(10)
+        assert len(await world.client(fence).read("entries")) == 1 + notes
+
+
 # ---- secrets --------------------------------------------------------------------------------------------------------
 
 SCHEMA = {"properties": {"word": {"anyOf": [{"$ref": "#/$defs/S"}]}}, "$defs": {"S": {"format": "password"}}}
@@ -176,6 +238,20 @@ SCHEMA = {"properties": {"word": {"anyOf": [{"$ref": "#/$defs/S"}]}}, "$defs": {
         (NO_CONFIG, {"dsn": "postgres://ada:hunter2@127.0.0.1/shop"}, False),
         (NO_CONFIG, {"command": "run --roadblock-password=hunter2"}, False),
         (NO_CONFIG, {"word": "hunter2"}, False),
+        (NO_CONFIG, {"steps": [{"run": ["deploy", "--port", 80, "--token", "hunter2"]}]}, False),
+        (NO_CONFIG, {"args": ["-e", "DB_PASS=a hunter2"]}, False),
+        (NO_CONFIG, {"args": ["-H", "Authorization: Basic hunter2"]}, False),
+        (NO_CONFIG, {"args": ["curl", "-u", "ada:hunter2"]}, False),
+        (NO_CONFIG, {"args": ["HSET", "user:1", "password", "hunter2"]}, False),
+        (NO_CONFIG, {"command": "curl -H 'X-Api-Key: hunter2'"}, False),
+        (NO_CONFIG, {"command": "DB_PASS=hunter2 migrate"}, False),
+        (NO_CONFIG, {"command": "login --password 'a hunter2'"}, False),
+        (NO_CONFIG, {"headers": [["cookie", "hunter2"]]}, False),
+        (NO_CONFIG, {"name": "user:1", "key": "password", "value": "hunter2"}, False),
+        (NO_CONFIG, {"key": "user:1", "field": "password", "value": "hunter2"}, False),
+        (NO_CONFIG, {"ParameterKey": "DbPassword", "ParameterValue": "hunter2"}, False),
+        (NO_CONFIG, {"args": ["gh", "auth", "hunter2", "--with-token", "--hunter2", "-H", "Accept: hunter2"]}, True),
+        (NO_CONFIG, {"columns": ["password", "hunter2"], "title": "auth: hunter2"}, True),
         (NO_CONFIG, {"key": "hunter2", "max_tokens": "hunter2", "author": "hunter2"}, True),
         ('[tools.put]\nunlogged = ["card"]', {"card": {"number": "hunter2"}}, False),
     ],
@@ -206,6 +282,14 @@ async def test_calls_that_differ_only_in_a_secret_are_not_equal(world):
         client = world.client(fence)
         await client.give_up("add", TIMEOUT, password="first", **SLOW)
         assert await client.call("add", password="second", **SLOW) == "entry 2"
+
+
+@scene
+async def test_a_key_that_was_stored_with_fewer_masks_is_no_conflict(world):
+    table = '[tools.add]\nin_doubt = "finish"\nkey = "$.arguments.value"\n'
+    for masking in ("unlogged = []", "", ""):
+        async with world.held(table + masking) as fence:
+            assert await world.client(fence).call("add", value="a", args=["--token", "hunter2"]) == "entry 1"
 
 
 @scene

@@ -81,6 +81,7 @@ async def test_a_cancellation_reaches_the_server_and_the_model_reads_the_end_onc
         assert (world.server.cancelled, world.journal, world.open_calls) == ({number: cancelled_s}, journal, open_calls)
         _, *notes = await client.read("entries")
         assert [note in said and '"value": "a"' in said for said in notes] == [True] * bool(note)
+        await asyncio.sleep(2)  # the model reads
         assert await client.read("add", **SLOW) == [f"entry {len(journal) + 1}"]
         world.server.end()
 

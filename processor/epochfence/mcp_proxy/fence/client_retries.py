@@ -20,7 +20,7 @@ from epochfence.logger import Log
 from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
-from epochfence.mcp_proxy.fence.recipients import Recipients, is_recipient, may_repeat
+from epochfence.mcp_proxy.fence.recipients import Recipients, may_repeat
 from epochfence.mcp_proxy.transport.messages import message_in, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.system.tasks import first_of
@@ -203,11 +203,11 @@ class Finishing:
     # ---- notes ------------------------------------------------------------------------------------------------------
 
     def add_notes(self, session: Session, request_id: object, line: bytes) -> bytes:
-        """Returns a tool's answer with notes on the pending calls that have ended. The client receives them by that."""
+        """Returns a tool's answer with notes on the pending calls that have ended."""
         pending = self.deliveries.pending.values()
         if not pending or not session.has_client or not session.presence.reads(request_id):
             return line
-        ended = [other for other in pending if other.fate is not Fate.RUNNING and is_recipient(session, other)]
+        ended = [other for other in pending if self.recipients.is_note_due(session, other)]
         answer = message_in(line) if ended else None
         if answer is None or not model_messages.can_take_notes(answer):
             return line
@@ -215,7 +215,7 @@ class Finishing:
         for delivery in ended[:_NOTES_IN_AN_ANSWER]:
             arguments = self._read_body(delivery.arguments).get("arguments")
             notes.append(model_messages.note(delivery.tool.partition("/")[2], arguments, self._outcome_of(delivery)))
-            self.recipients.note_sent(delivery, session, request_id)
+            self.recipients.note_sent(delivery, session, request_id, as_note=True)
         return to_line(model_messages.with_notes(answer, notes))
 
     def _outcome_of(self, delivery: Delivery) -> str:

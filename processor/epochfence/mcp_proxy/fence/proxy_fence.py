@@ -135,6 +135,7 @@ class ProxyFence(SessionFence):
                     await self._note_owed_calls()
                 finally:
                     self._ready.clear()
+                    self._finishing.recipients.drop_unread_notes()
                     await end_tasks(list(deleting))
 
     async def _run_on_attention(self, story: Story) -> None:
@@ -319,6 +320,8 @@ class ProxyFence(SessionFence):
     def cancel(self, session: Session, request_id: object, cancellation: Message | None) -> None:
         """The client waits for a request no longer. `cancellation` is its message, or None if it has gone."""
         self.note_reading(session, request_id, reads=False)
+        if cancellation is None:  # its model gets no answer of this reply
+            self._finishing.recipients.drop_unread_notes(session)
         call = self._unanswered.get((session, request_id))
         if call is not None:
             call.cancel(cancellation)

@@ -204,6 +204,7 @@ class Session:
         self._background = RunningTasks()
         self.last_call_s = 0.0
         """The time of the event loop at which the fence has got the client's newest call."""
+        self._last_call_end_s = 0.0
         self.began_s = asyncio.get_running_loop().time()
         self.first_request: object = None
         """The id of the client's `initialize` or `server/discover`, until the server says anything."""
@@ -247,6 +248,21 @@ class Session:
     def running_tools(self) -> list[str]:
         """The tools of the fenced calls that the server has not answered."""
         return sorted({sent.tool for sent in self._sent if sent.answer is not None and sent.tool})
+
+    @property
+    def idle_s(self) -> float:
+        """The time since the client has last waited for a tool."""
+        if self._open_calls():
+            return 0
+        return asyncio.get_running_loop().time() - self._last_call_end_s
+
+    def _open_calls(self) -> list[object]:
+        """The ids of the calls that the client waits for, fenced or not."""
+        passed = [sent.number for sent in self._sent if sent.answer is None and sent.method == "tools/call"]
+        return [*self._answering, *passed]
+
+    def _note_call_end(self) -> None:
+        self._last_call_end_s = asyncio.get_running_loop().time()
 
     @property
     def has_many_clients(self) -> bool:
@@ -381,6 +397,7 @@ class Session:
             self._fence.cancel(self, request_id, cancellation)
         elif sent is not None and sent.answer is None:
             self._sent.pop(request_id)
+            self._note_call_end()
 
     def _note_protocol(self, message: Message) -> None:
         """Learn from a client's message which protocol version it speaks. The proxy's own requests use the same."""
@@ -450,6 +467,7 @@ class Session:
                 await self.say(self._fence.add_notes(self, request_id, answer))
         finally:
             del self._answering[request_id]
+            self._note_call_end()
 
     @property
     def running(self) -> list["asyncio.Task[None]"]:
@@ -458,7 +476,7 @@ class Session:
 
     def cancel_all(self) -> None:
         """Tell the fence that the client of all its calls has gone."""
-        for request_id in self._answering:
+        for request_id in self._open_calls():
             self._fence.cancel(self, request_id, None)
         for task in self.own_tasks:
             task.give_up()
@@ -522,6 +540,7 @@ class Session:
             return None
         if sent.method != "tools/call":
             return answer.line
+        self._note_call_end()
         self.on_unfenced_answer(sent.tool, asyncio.get_running_loop().time() - sent.sent_s, answer)
         return self._fence.add_notes(self, sent.number, answer.line)
 
