@@ -26,10 +26,17 @@ def daemon_environment(config: Path) -> dict[str, str]:
     if settings := environment.get(CONFIG_VARIABLE):
         environment[CONFIG_VARIABLE] = str(Path(settings).expanduser().absolute())
     relative = re.fullmatch(r"file:([^/~].*)", environment.get("EPOCHFENCE_LOG", ""))
-    # Up to 0.4.0 such a log was created beside the config, and it stays in use.
-    if relative and not (config.resolve().parent / relative[1]).exists():
+    if relative and not _is_beside_config(Path(relative[1]), config):
         environment["EPOCHFENCE_LOG"] = f"file:{Path(relative[1]).absolute()}"
     return environment
+
+
+def _is_beside_config(log: Path, config: Path) -> bool:
+    """Whether a relative log has the place that it had up to 0.4.0: if it is there, or can only be created there."""
+    beside = config.resolve().parent / log
+    if beside.exists():
+        return True
+    return not os.path.lexists(log) and not os.access(log.parent, os.W_OK) and os.access(beside.parent, os.W_OK)
 
 
 def context_of(environment: dict[str, str]) -> list[str]:

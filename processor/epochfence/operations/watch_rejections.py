@@ -8,6 +8,7 @@ from typing import Any
 from epochfence.audit.archive import Archive
 from epochfence.audit.rejected_inputs import RejectionGroup, add_to_groups, ranges_in, read_rejected
 from epochfence.log.interface import Bounds
+from epochfence.stories import State, Story
 from epochfence.stories.rejections import RejectionKind
 from epochfence.system.clock import wall_clock_ms
 
@@ -55,9 +56,11 @@ class RejectionAlarm:
         return f"Inputs are rejected. {self.cause} To list the calls: {self.command}"
 
     def to_json(self) -> dict[str, Any]:
-        """The alert as JSON data."""
+        """The alert as JSON data. It has all fields of a call's alert, which was the only kind up to 0.4.0."""
+        at_ms = self.group.newest.timestamp_ms
+        state = {"outcome": str(State.NEEDS_A_PERSON), "opened_at_ms": at_ms, "changed_at_ms": at_ms}
         shared = {name: getattr(self, name) for name in ("call_id", "tool", "conversation", "cause", "command")}
-        return shared | self.group.to_json()
+        return Story(self.call_id).to_json() | state | shared | self.group.to_json()
 
 
 class RejectionWatch:

@@ -15,6 +15,7 @@ from epochfence.operations.watch_rejections import RejectionWatch
 from epochfence.operations.watch_webhooks import alarm_json
 from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.vocabulary import Action, Orphans, Outcome
+from epochfence.stories import Story
 from epochfence.stories.rejections import MAX_KINDS, RejectionKind
 from epochfence.system.clock import wall_clock_ms
 from tests.support.logs.builders import call, compensation, result, timeout
@@ -133,6 +134,8 @@ def test_watch_raises_one_alarm_an_hour_also_across_restarts(tmp_path):
         assert (len(told), notes) == (alarms, [])
     expected = {"type": "rejected_inputs", "reason": "WRONG_INCARNATION", "sender": "gateway", "call_id": "7"}
     assert json.loads(alarm_json(told[0])).items() > expected.items()
+    of_a_call = json.loads(alarm_json(Story("7")))
+    assert json.loads(alarm_json(told[0])).keys() > of_a_call.keys(), "a receiver may read any field of a call"
 
 
 def test_the_processors_log_is_rate_limited_and_loses_no_count():

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -56,6 +57,17 @@ _EXPLAIN_S = 2.0
 """The longest time for asking the log which call is in the way of another."""
 
 
+@dataclass
+class _AlertCommand:
+    """The config's `on_attention`. Only daemons with the same command share an alert."""
+
+    command: str | None = None
+
+    async def __call__(self, story: Story) -> None:
+        if self.command is not None:
+            await in_thread(Command(self.command), story)
+
+
 class ProxyFence(SessionFence):
     """The fence for all clients of a config. `run` it in a task.
 
@@ -87,6 +99,9 @@ class ProxyFence(SessionFence):
         self._ready = asyncio.Event()
         self._leaving = asyncio.Event()
         self._why_not_ready = "it is being opened"
+        self._alert = _AlertCommand()
+        self._all_clear = _AlertCommand()
+        self.take(config)
 
     # ---- open and close ---------------------------------------------------------------------------------------------
 
@@ -116,7 +131,7 @@ class ProxyFence(SessionFence):
                 name=self._name,
                 agent=f"{server}/",
                 journal=journal,
-                on_attention=with_all_clear(self._run_on_attention, self._run_all_clear),
+                on_attention=with_all_clear(self._alert, self._all_clear),
             )
             deliveries = self._finishing.deliveries
             async with opening as self._calls, deliveries.connected(self._calls.log, f"{server}/"):
@@ -137,16 +152,6 @@ class ProxyFence(SessionFence):
                     self._ready.clear()
                     self._finishing.recipients.drop_unread_notes()
                     await end_tasks(list(deleting))
-
-    async def _run_on_attention(self, story: Story) -> None:
-        """Run the config's command for a call that needs an operator."""
-        if self.config.server.on_attention is not None:
-            await in_thread(Command(self.config.server.on_attention), story)
-
-    async def _run_all_clear(self, story: Story) -> None:
-        """Run the same command for a call that needs an operator no longer, if the config asks for that."""
-        if self.config.server.all_clear:
-            await self._run_on_attention(story)
 
     def _read_body(self, body: bytes | None) -> dict[str, Any]:
         """The whole body for these bytes of the log, also if it is stored in a file."""
@@ -238,6 +243,8 @@ class ProxyFence(SessionFence):
     def take(self, config: Config) -> None:
         """Use this config for new calls, and to undo all open calls."""
         self.config = config
+        self._alert.command = config.server.on_attention
+        self._all_clear.command = config.server.on_attention if config.server.all_clear else None
         if self._ready.is_set():
             self._tools |= self._tools_of(config)
             for tool in self._tools.values():

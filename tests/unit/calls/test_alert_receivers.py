@@ -1,0 +1,22 @@
+"""Replicas share an alert only if they have the same `on_attention`."""
+
+from functools import partial
+
+from epochfence.calls.alert_deduplication import receiver_id
+from epochfence.clients.attention import with_all_clear
+from epochfence.operations.watch_webhooks import Command
+
+
+def receivers():
+    def to(channel):
+        return lambda story: print(channel, story)
+
+    lambdas = [lambda story: print("page"), lambda story: print("mail")]
+    bound = [make(channel) for make in (to, partial(partial, print), Command) for channel in ("page", "mail")]
+    return [print, *lambdas, *bound, *(with_all_clear(function, print) for function in bound)]
+
+
+def test_receivers_differ_by_their_code_and_their_bound_texts():
+    ids = [receiver_id(function) for function in receivers()]
+    assert len(set(ids)) == len(ids)
+    assert ids == [receiver_id(function) for function in receivers()]
