@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from epochfence.mcp_proxy.fence import recipients
 from epochfence.mcp_proxy.transport.client_presence import stream_notice
 from epochfence.mcp_proxy.transport.messages import to_line
 from epochfence.mcp_proxy.transport.session import PassThrough
@@ -19,6 +20,8 @@ from tests.support.mcp_peers.in_virtual_time import held
 from tests.support.mcp_peers.journal_server import HABITS, NO_CONFIG, TIMEOUT, ImpatientClient, JournalServer
 
 CALLS = 25
+READING_S = 0.95
+"""Not a whole second, at which calls begin."""
 DROPPED = "no cancellation: the connection is dropped"
 
 
@@ -56,8 +59,33 @@ def has_write_between(retry, calls, duplicates):
     return any(call.window == retry.window and call.tool != "entries" and call not in duplicates for call in between)
 
 
+class ReadingClient(ImpatientClient):
+    """Its model reads the notes when no call has been open for `READING_S`."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.open, self.idle_since_s, self.read_notes = set(), 0, ""
+
+    async def begin(self, tool, **arguments):
+        if not self.open and asyncio.get_running_loop().time() - self.idle_since_s > READING_S:
+            self.read_notes = " ".join(part for parts in answers_of(self).values() for part in parts[1:])
+        self.open.add(len(self._answers))
+        number = await super().begin(tool, **arguments)
+        self._answers[number].add_done_callback(lambda _: self._end(number))
+        return number
+
+    async def cancel(self, number, reason):
+        self._end(number)
+        await super().cancel(number, reason)
+
+    def _end(self, number):
+        if number in self.open:
+            self.open.remove(number)
+            self.idle_since_s = asyncio.get_running_loop().time()
+
+
 async def play(clients, calls, *, sends_timeouts):
-    """Returns each call's answer in parts, or None, and the calls that a note had told of when each call was sent."""
+    """Returns each call's answer in parts, or None, and the notes that the model had read when each call was sent."""
     loop = asyncio.get_running_loop()
     began_s, numbers, notes_before = loop.time(), {}, {}
     events = [(call.at_s, call, False) for call in calls] + [
@@ -68,8 +96,8 @@ async def play(clients, calls, *, sends_timeouts):
         if began_s + at_s > loop.time() + 0.001:
             await asyncio.sleep(began_s + at_s - loop.time())
         if not is_cancellation:
-            notes_before[call] = " ".join(part for parts in answers_of(client).values() for part in parts[1:])
             numbers[call] = await client.begin(call.tool, **call.arguments)
+            notes_before[call] = client.read_notes
         elif sends_timeouts and call.reason == DROPPED:
             await client.session.from_client(to_line(stream_notice(numbers[call], is_open=False)))
         elif sends_timeouts or call.reason == "stopped":
@@ -91,21 +119,22 @@ def answers_of(client):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_proxy_changes_nothing_but_duplicates(tmp_path, seed):
+def test_the_proxy_changes_nothing_but_duplicates(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(recipients, "ONE_TURN_S", READING_S)
     calls, habit = plan(random.Random(seed)), HABITS[seed % len(HABITS)]
 
     async def both():
         journal = []
         servers = [JournalServer(journal, habit) for _ in range(2)]
         async with held(tmp_path, NO_CONFIG, MemoryCluster(), None) as fence:
-            clients = [ImpatientClient(fence, server) for server in servers]
+            clients = [ReadingClient(fence, server) for server in servers]
             proxied, notes_before = await play(clients, calls, sends_timeouts=True)
             last_notes = [part for client in clients * 3 for part in (await client.read("entries"))[1:]]
             for server in servers:
                 server.end()
         duplicates = [call for call in calls if call.retries and call.arguments["value"] not in notes_before[call]]
         direct_journal = []
-        clients = [ImpatientClient(PassThrough(), JournalServer(direct_journal, habit)) for _ in range(2)]
+        clients = [ReadingClient(PassThrough(), JournalServer(direct_journal, habit)) for _ in range(2)]
         direct, _ = await play(clients, [call for call in calls if call not in duplicates], sends_timeouts=False)
 
         assert journal == direct_journal
