@@ -13,6 +13,8 @@ from urllib.parse import unquote
 import pytest
 from rich.cells import cell_len
 
+from epochfence import Fence, fenced
+from epochfence.audit.archive import FileArchive
 from epochfence.audit.render.report import SHOWN, file_name, report_page, write_pages
 from epochfence.audit.report import make_report
 from epochfence.protocol.vocabulary import Orphans, Outcome
@@ -350,3 +352,16 @@ def test_in_a_real_browser_it_fits_and_nothing_foreign_runs(tmp_path: Path, widt
             "open": True,
         }
         assert not runs_a_foreign_script(shown, tmp_path, text)
+
+
+def test_the_report_of_a_file_names_it_and_no_broker(tmp_path):
+    @fenced(undo=None, key=lambda seat: seat)
+    def book(seat: int) -> int:
+        return seat
+
+    with Fence.start([book], connection=f"file:{tmp_path}/shop.epochfence"):
+        book(1)
+    archive = FileArchive(tmp_path / "shop.epochfence")
+    assert write_pages(archive, make_report(archive), tmp_path / "report.html") == 1
+    assert "Incident report of shop.epochfence<" in (tmp_path / "report.html").read_text()
+    assert [page for page in tmp_path.rglob("*.html") if "broker" in page.read_text()] == []

@@ -118,6 +118,7 @@ class FileArchive:
     def __init__(self, path: Path, prefix: str | None = None) -> None:
         """Raises UsageError if there is no log at `path`, or it has another prefix. Raises LogError if it is
         damaged."""
+        self.path = path
         self._log = LogFile(path, prefix=prefix)
         self.prefix, self.facts = self._log.prefix, self._log.facts
         self.lookup: SchemaLookup = FileSchemaLookup(path)

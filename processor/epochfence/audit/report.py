@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive, Decided, lacking, read_decisions
+from epochfence.audit.archive import Archive, Decided, FileArchive, lacking, read_decisions
 from epochfence.audit.escalated_calls import tools_without_undo
 from epochfence.audit.outcome_counts import Group, Overview
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
@@ -311,6 +311,14 @@ class Report:
     """The calls that are neither running nor done, by tool, state and reason."""
     without_undo: set[str] = field(default_factory=set)
     """Tools that have no undo, of those with an effect that may still exist."""
+    file_name: str | None = None
+    """The name of a log in a file."""
+    has_all_partitions: bool = False
+
+    @property
+    def log_name(self) -> str:
+        """The log's file, or the pattern of its topics."""
+        return self.file_name or f"{self.prefix}*"
 
     @property
     def calls(self) -> int:
@@ -470,6 +478,8 @@ def make_report(
     """
     numbers = tuple(archive.partitions if partitions is None else partitions)
     report = Report(archive.prefix, numbers, within.checked(), lacking(archive, numbers, within))
+    report.file_name = archive.path.name if isinstance(archive, FileArchive) else None
+    report.has_all_partitions = len(set(numbers)) == archive.facts.partition_count
     tallies = [_Tally(report, number) for number in numbers]
     with Overview() as overview:
         for tally in tallies:

@@ -37,7 +37,7 @@ def report_parts(report: Report, source: str = "", log: str = "", *, calls: bool
     """
     sections = report_sections(report, _CALLS, log)
     yield from _may_stand(sections)
-    yield from wrap(printable(f"{report.prefix}*: {sections.range}"), room())
+    yield from wrap(printable(f"{report.log_name}: {sections.range}"), room())
     if not report.decisions:
         return
     yield from ("", _outcomes(report.outcomes), "")

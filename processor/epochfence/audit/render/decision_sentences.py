@@ -250,8 +250,3 @@ def _none(value: object) -> str:
     if value is None:
         return "none"
     return str(value)
-
-
-def how_to_undo(by_tool: Mapping[str | None, int]) -> str:
-    """`advice` in one line, for programs written for version 0.2.0."""
-    return "; ".join(f"`{command}`" for _, command in advice(by_tool))

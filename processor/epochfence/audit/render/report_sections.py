@@ -62,9 +62,10 @@ def range_words(report: Report) -> str:
     asked = asked_for(report.asked)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{asked}.{lacks}"
+    partitions = "" if report.has_all_partitions else f" (partitions: {', '.join(map(str, report.partitions))})"
     return (
-        f"{report.decisions:,} decisions from {when(report.first_ms)} to {when(report.last_ms)} by the broker's time "
-        f"of the decision{asked}, in partitions {', '.join(map(str, report.partitions))}. {report.calls:,} calls: "
+        f"{report.decisions:,} decisions from {when(report.first_ms)} to {when(report.last_ms)}"
+        f"{asked}{partitions}. {report.calls:,} calls: "
         f"{report.opened:,} opened in the range, {report.opened_before:,} before it, {report.cancelled_before_open:,} "
         f"cancelled before they opened.{lacks}"
     )
