@@ -134,7 +134,6 @@ def test_people_are_told_how_many_were_acknowledged(send: Send) -> None:
         ({"type": "result", "call_id": "1", "epoch": 1, "outcome": "FAILURE"}, "incarnation is missing"),
         ({**tool_call("1"), "timestamp_ms": 5}, "no field timestamp_ms"),
         ({**tool_call("1"), "\x1b[31mred": 5}, r"no field \x1b[31mred"),
-        (b"", "not a JSON object"),
         (b"\xff", "not a JSON object"),
         ({"type": "decision"}, "type is none of"),
         ({"type": "timeout", "call_id": "1"}, "epoch is missing"),

@@ -50,7 +50,8 @@ def by_the_reference(seed: int, rules_version: int = 3) -> Decided:
 def product(
     lines: list[bytes], retention_ms: int, rules_version: int = 3, timeout_s: float = 120
 ) -> list[dict[str, Any]]:
-    """What `epochfence fold` says of the lines, in a process of its own."""
+    """What `epochfence fold` says of the lines, in a process of its own. It would skip a blank one."""
+    lines = [line if line.removeprefix(b"\xef\xbb\xbf").strip() else b"?" for line in lines]
     command = [sys.executable, "-m", "epochfence", "fold", "--retention-ms", str(retention_ms)]
     command += ["--rules-version", str(rules_version)]
     run = subprocess.run(

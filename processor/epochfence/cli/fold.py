@@ -65,6 +65,10 @@ def fold(
         for line in input_lines(_shown):
             if line is None:
                 continue
+            if not line:
+                lines.skip()
+                count += 1
+                continue
             decision = lines.decide(line)
             print_json(write_decision(decision, decided=False))
             is_event = decision.reason is not Reason.UNDECODABLE

@@ -138,9 +138,10 @@ def _traces(
 
 
 def _name_what_is_no_event(run: TraceResult) -> None:
-    if len(run.not_events) == len(run.trace.lines):
+    if len(run.not_events) == len(run.decisions):
         if run.not_events:
-            why = f": line 1: {run.not_events[0][1]}"
+            number, cause = run.not_events[0]
+            why = f": line {number + 1}: {cause}"
         else:
             why = ": it is empty"
         raise UsageError(f"no line of {run.trace.name} is an event{why}")

@@ -262,8 +262,10 @@ class LineSending:
             for line in lines:
                 if line is None:
                     self._sender.poll(_QUIET_POLL_S)
-                else:
+                elif line:
                     self._send(line)
+                else:
+                    self._taken += 1  # a blank line keeps its number
                 self._raise_failure()
         except TextError as error:
             self._refuse(UsageError(str(error)))

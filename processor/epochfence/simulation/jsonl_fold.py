@@ -22,6 +22,10 @@ class LineFold:
         """The fault of the last line, or None: why it is no event, or why it is rejected in any state of its call."""
         self._number = -1
 
+    def skip(self) -> None:
+        """Count a blank line. Its offset has no event."""
+        self._number += 1
+
     def decide(self, line: bytes) -> Decision:
         """Decide the next line, given without its line feed. A line that is no event is UNDECODABLE."""
         self._number += 1

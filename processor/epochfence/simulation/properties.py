@@ -29,7 +29,7 @@ Commit = tuple[int, CommittedBy, Outcome, int]
 
 
 class Failure(NamedTuple):
-    """A broken property. `number` counts the events from 0."""
+    """A broken property. `number` is the event's offset: its line, counted from 0."""
 
     number: int
     why: str
@@ -82,7 +82,10 @@ class _Life:
 
 
 def check(
-    events: Sequence[Event | None], decisions: Sequence[Decision], max_body_bytes: int = Parameters().max_body_bytes
+    events: Sequence[Event | None],
+    decisions: Sequence[Decision],
+    max_body_bytes: int = Parameters().max_body_bytes,
+    offsets: Sequence[int] = (),
 ) -> list[Failure]:
     """The broken properties in order. The list is empty if all is well.
 
@@ -94,13 +97,14 @@ def check(
     lives: dict[str, _Life] = {}
     failures = []
     for number, (event, decision) in enumerate(zip(events, decisions, strict=True)):
-        broken = [*_numbered(number, decision), *_step(lives, event, decision, max_body_bytes)]
-        failures += [Failure(number, why) for why in broken]
+        offset = offsets[number] if offsets else number  # a blank line leaves a gap
+        broken = [*_numbered(number, offset, decision), *_step(lives, event, decision, max_body_bytes)]
+        failures += [Failure(offset, why) for why in broken]
     return failures
 
 
-def _numbered(number: int, decision: Decision) -> list[str]:
-    if decision.seq == number + 1 and decision.input.offset == number:
+def _numbered(number: int, offset: int, decision: Decision) -> list[str]:
+    if decision.seq == number + 1 and decision.input.offset == offset:
         return []
     return [f"seq {decision.seq} answers offset {decision.input.offset}: one is lost or decided twice"]
 

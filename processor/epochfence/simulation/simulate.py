@@ -41,20 +41,26 @@ def simulate(trace: NamedTrace, control: Control | None = None, parameters: Para
     """Run one trace. A line that is no event gets a decision, as in `fold`, and the run continues."""
     parameters = parameters or Parameters()
     fold = line_fold(control, parameters)
-    decisions = tuple(fold.decide(line) for line in trace.lines)
-    for number, decision in enumerate(decisions, 1):
-        if ledger_answer(decision) is not None:
+    decisions = []
+    for number, line in enumerate(trace.lines, 1):
+        if not line:
+            fold.skip()
+            continue
+        decisions.append(fold.decide(line))
+        if ledger_answer(decisions[-1]) is not None:
             raise UsageError(f"line {number} is a request to a ledger, and a trace has only calls: use `fold` for it")
     events: list[Event | None] = []
     not_events = []
-    for number, line in enumerate(trace.lines):
+    offsets = [number for number, line in enumerate(trace.lines) if line]
+    for number in offsets:
         try:
-            events.append(read_event(line, number).event)
+            events.append(read_event(trace.lines[number], number).event)
         except LineError as error:
             events.append(None)
             not_events.append((number, str(error)))
-    failures = (*_never_opened(events, decisions, parameters), *check(events, decisions, parameters.max_body_bytes))
-    return TraceResult(trace, decisions, tuple(last_writer(events)), failures, tuple(not_events))
+    broken = check(events, decisions, parameters.max_body_bytes, offsets)
+    failures = (*_never_opened(events, decisions, parameters), *broken)
+    return TraceResult(trace, tuple(decisions), tuple(last_writer(events)), failures, tuple(not_events))
 
 
 def _never_opened(
@@ -62,11 +68,11 @@ def _never_opened(
 ) -> Iterator[Failure]:
     """Calls that never opened because their ToolCall is wrong. The trace does not test them."""
     opened = {decision.call_id for decision in decisions if decision.verdict is Verdict.OPEN}
-    for number, (event, decision) in enumerate(zip(events, decisions, strict=True)):
+    for event, decision in zip(events, decisions, strict=True):
         if type(event) is ToolCall and event.call_id not in opened:
             found = fault(event, decision.input.timestamp_ms, parameters)
             if found is not None:
-                yield Failure(number, f"the call never opened: {found.why}")
+                yield Failure(decision.input.offset, f"the call never opened: {found.why}")
     if not any(decision.call_seq for decision in decisions) and not any(type(event) is ToolCall for event in events):
         yield Failure(0, "no call ever opened: the trace has no tool_call")
 

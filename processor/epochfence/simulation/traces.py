@@ -305,7 +305,7 @@ FURTHER = (
         "poison_between_events",
         "Two lines are not events. They get decisions too, and change nothing.",
         _call(),
-        "",
+        "no JSON",
         '{"type": "result", "call_id": "7", "epoch": 1.5, "outcome": "SUCCESS", "payload": "seat 12 held"}',
         _result(1),
     ),
@@ -376,6 +376,8 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
 
 def _no_events(lines: Iterable[bytes]) -> Iterator[tuple[int, str]]:
     for number, line in enumerate(lines):
+        if not line:
+            continue
         try:
             read_event(line, number)
         except LineError as error:
