@@ -48,7 +48,7 @@ from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError
 from epochfence.calls.run_state import Phase, Run
 from epochfence.calls.runtime import Started
 from epochfence.calls.transactions import InnerCall
-from epochfence.clients.function_runner import NoEffect, OfLoop, end_of, records_messages
+from epochfence.clients.function_runner import NoEffect, OfLoop, end_of, freeing_slot, needs_thread, records_messages
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
 from epochfence.clients.returned_work import require_has_run, run_to_end, truth_of
@@ -56,6 +56,7 @@ from epochfence.clients.round_trip import CallRefusedError
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import EpochfenceError, MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
+from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.event_loops import running_loop
 
@@ -235,7 +236,8 @@ class FencedCall:
         labels = self._of_arguments(tool.labels) or {}
         if not isinstance(labels, Mapping):
             raise UsageError(f"{tool.name}: its labels= must give a dict of texts, not a {type(labels).__name__}")
-        request = Request(self._in_core, given.body, self._in_caller(body), self._identity, self._conversation)
+        request = Request(self._in_core, given.body, partial(self._attempt, body), self._identity, self._conversation)
+        request.needs_thread = needs_thread(body) or (tool.before is not None and needs_thread(tool.before))
         request.target = given.what.encode()
         request.resources = {key_text(name, "resource", given.hidden_texts) for name in listed}
         request.labels = {str(name): str(value) for name, value in labels.items()}
@@ -254,22 +256,27 @@ class FencedCall:
         """Whether the call is finished after a framework has stopped waiting. Its answer must have a way to a model."""
         return self._in_core.finishes and (self._conversation is not None or self._identity.is_key)
 
-    def _in_caller(self, function: Callable[[Any], Any]) -> Callable[[Any], Awaitable[bytes]]:
+    async def _attempt(self, body: Callable[[RunningCall], Any], call: RunningCall) -> bytes:
+        """Run the tool once. It holds its slot for as long as it has a thread."""
+        slot = call.run.slot
+        if slot is None or not needs_thread(body):
+            call.run.free_slot()  # only `before` has needed it
+            return await self._in_caller(body, call)
+        with slot:
+            return await self._in_caller(freeing_slot(body, slot), call)
+
+    async def _in_caller(self, function: Callable[[Any], Any], argument: Any) -> bytes:
         """A coroutine function runs in the caller's event loop, and a plain one in a thread. Both see its context."""
-
-        async def called(argument: Any) -> bytes:
-            try:
-                if self._loop is not None and self._loop is not self._core.home.loop:
-                    return await OfLoop(function, self._loop)(argument) or b""
-                end = await end_of(function, argument, getattr(argument, "deadline_s", 0))
-                if end.error is not None:
-                    raise end.error
-            except BaseException as error:
-                self._guard_unlogged(error)
-                raise
-            return end.payload or b""
-
-        return called
+        try:
+            if self._loop is not None and self._loop is not self._core.home.loop:
+                return await OfLoop(function, self._loop)(argument) or b""
+            end = await end_of(function, argument)
+            if end.error is not None:
+                raise end.error
+        except BaseException as error:
+            self._guard_unlogged(error)
+            raise
+        return end.payload or b""
 
     async def _read_before(self) -> bytes:
         before = self.tool.before
@@ -288,8 +295,8 @@ class FencedCall:
             return await awaited(before(values))
 
         try:
-            return await self._in_caller(of_coroutine if inspect.iscoroutinefunction(before) else plain)(
-                self._given.values
+            return await self._in_caller(
+                of_coroutine if inspect.iscoroutinefunction(before) else plain, self._given.values
             )
         except Exception as error:
             raise _BeforeFailedError from error
@@ -431,6 +438,7 @@ class FencedCall:
         """The body that calls the tool's function."""
 
         async def awaited(call: RunningCall) -> bytes:
+            _require_wanted(call)
             bound = self._bound(args, named)
             with self._raising(), self.inside(call):
                 returned = self._result(await run_to_end(bound()))
@@ -442,6 +450,7 @@ class FencedCall:
             return self._payload(returned, was_awaitable=True)
 
         def plain(call: RunningCall) -> bytes | Awaitable[bytes]:
+            _require_wanted(call)
             bound = self._bound(args, named)
             site = self._enter(call)
             with self._raising(), call_sites.at(site):
@@ -653,6 +662,12 @@ class FencedCall:
         if ended is None or isinstance(ended.outcome, Failed):
             return None
         return self.failure(ended, self.error)
+
+
+def _require_wanted(call: RunningCall) -> None:
+    """The last check, in the tool's own thread or event loop. The caller's loop may have been blocked for long."""
+    if call.run.is_unwanted:
+        raise NoEffect(NOT_STARTED_PAYLOAD)
 
 
 async def _take_back(calls: Calls, started: Started) -> Ended | None:

@@ -14,7 +14,7 @@ from epochfence.agents.values.stored_arguments import UNLOGGED, StoredArguments
 from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
-from epochfence.clients.function_runner import NoEffect, call_function
+from epochfence.clients.function_runner import NoEffect, call_function, threads_of
 from epochfence.clients.returned_work import require_has_run, truth_of
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
@@ -33,7 +33,8 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
 
     async def lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
-        found = await _called(tool.lookup, tool, effect)
+        with threads_of(lookup, effect.check_last):
+            found = await _called(tool.lookup, tool, effect)
         if found is None:
             return None
         tool.require_answer(found)

@@ -6,6 +6,9 @@
   also waits for an equal call of its conversation whose process may have died.
 
 The last two look into this process's view of the log. So they first wait until that view is current.
+
+A plain function also needs one of its tool's slots. A request holds no resource while it waits for a slot, and no slot
+while it waits for a call. So neither wait can spread to other tools.
 """
 
 import asyncio
@@ -16,14 +19,27 @@ from epochfence.calls.open_calls import as_target, target_of
 from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import BusyError, Free, Turn
 from epochfence.clients.outcomes import Escalated
+from epochfence.logger import Log
 from epochfence.protocol.conventions.ledgers import as_label
 from epochfence.protocol.conventions.relations import CONVERSATION
+from epochfence.system.bulkhead import Slot
+
+log = Log()
+
+
+class OverloadedError(BusyError):
+    """No thread of the tool has come free in time. The waiting call was not opened."""
+
+    def __init__(self) -> None:
+        super().__init__(None)
+        self.args = ("it is overloaded, and all its threads are busy with earlier calls",)
 
 
 class Waiting:
     """The wait of one request. Call `leave` when its call has claimed its resources or has ended."""
 
     def __init__(self, services: Services, request: Request) -> None:
+        self._services = services
         self._calls = services.calls
         self._unfinished = services.unfinished
         self._request = request
@@ -33,16 +49,58 @@ class Waiting:
         )
         self.follows_an_undo = False
         """Whether an equal call was undone before this one."""
+        self._slot: Slot | None = None
+        self._is_overloaded = False
 
     def leave(self) -> None:
         """Let the next call of this process go on."""
         self._turn.leave()
+        self.free_slot()
+
+    def hand_over_slot(self) -> Slot | None:
+        """Give the slot to the first attempt, which may outlive the request."""
+        slot = self._slot
+        self._slot = None
+        return slot
+
+    def free_slot(self) -> None:
+        """For a request that starts no tool now."""
+        if (slot := self.hand_over_slot()) is not None:
+            slot.release()
 
     async def take_turn(self, call_id: str, until_s: float | None) -> list[Free] | None:
-        """Return the resources of the call, once no call is in its way. Raises BusyError at `until_s`.
+        """Return the call's resources, once no call is in its way and it has a slot. Raises BusyError at `until_s`.
 
-        If `until_s` is None, this does not wait, and returns None if a call is in the way.
+        If `until_s` is None, this does not wait, and returns None if it would have to. It also returns None after a
+        wait for a slot, because all must be checked again: another replica may even have made the call meanwhile.
         """
+        if self._is_overloaded and until_s is not None:
+            log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
+            raise OverloadedError
+        free = await self._wait_for_earlier_calls(call_id, until_s)
+        if free is None:
+            self.free_slot()
+            return None
+        self._slot = self._slot or self._services.request_slot(self._request, is_retry=False)
+        if self._slot is None or self._slot.is_held:
+            return free
+        self._turn.leave()
+        if until_s is None:
+            self.free_slot()
+        else:
+            self._is_overloaded = not await self._wait_for_slot(self._slot, until_s)
+        return None
+
+    async def _wait_for_slot(self, slot: Slot, until_s: float) -> bool:
+        """Wait for the tool's timeout, and on until `until_s` unless the backend has stalled."""
+        timeout_s = left_s = self._request.tool.timeout_ms / 1000
+        while not await slot.wait(min(timeout_s, left_s)):
+            left_s = until_s - asyncio.get_running_loop().time()
+            if left_s <= 0 or slot.is_behind_a_stall:
+                return False
+        return True
+
+    async def _wait_for_earlier_calls(self, call_id: str, until_s: float | None) -> list[Free] | None:
         if self._request.alone_on and not await self._wait_until_alone(call_id, until_s):
             return None
         if self._request.resources or self._request.alone_on:

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.cluster_retries import pauses_s
+from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.table import ErrorKind
@@ -40,6 +41,8 @@ async def poll_lookup(
                         return answer
                 except NoEffect:
                     raise
+                except NoAnswer:
+                    return None
                 except Exception as error:  # noqa: BLE001 - the user's function
                     log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__)
                     if not may_show_later and _is_lasting(error):

@@ -47,7 +47,7 @@ class Prerequisites:
         self._calls = services.calls
         self._request = request
         self._tool = request.tool
-        self._waiting = waiting
+        self.waiting = waiting
         self._identity = request.identity
         self._number = 0
         self._replaces: str | None = None
@@ -279,7 +279,7 @@ class Prerequisites:
         entry, and escalates in place of removing this call's effect.
         """
         arguments = self._request.arguments
-        follows_an_undo = self._waiting.follows_an_undo or self._replaces is not None
+        follows_an_undo = self.waiting.follows_an_undo or self._replaces is not None
         if not follows_an_undo and not self._services.unfinished.awaits_late_answer(self._tool, arguments):
             return
         target = target_of(self._tool, arguments)

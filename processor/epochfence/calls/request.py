@@ -19,6 +19,7 @@ from epochfence.clients.planner_call import CallRun, RunningTools
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat
+from epochfence.system.bulkhead import Bulkhead, Slot
 
 
 class OuterCallEndedError(EpochfenceError):
@@ -42,6 +43,7 @@ class Request:
     - `target`: the value of `Tool.target` for the arguments, if the caller has it already.
     - `note`: further fields for the call's entry in its conversation.
     - `undo_if_cancelled`: give the call up when the last request that waits for it is cancelled.
+    - `needs_thread`: each attempt first waits for one of the tool's slots.
     """
 
     tool: Tool
@@ -58,6 +60,7 @@ class Request:
     alone_on: Sequence[bytes] = ()
     last_arguments: Callable[[], Awaitable[bytes]] | None = None
     target: bytes | None = None
+    needs_thread: bool = False
 
 
 class Ended(NamedTuple):
@@ -81,6 +84,15 @@ class Services:
     equal_calls: EqualCalls
     until_current: Callable[[], Awaitable[None]]
     """Waits until `unfinished` reflects all that is committed now. Raises ClusterError."""
+    slots: Bulkhead = field(default_factory=Bulkhead, kw_only=True)
+
+    def request_slot(self, request: Request, *, is_retry: bool) -> Slot | None:
+        """Queue for a thread, if the tool needs one. A retry goes first, because its call is open and time runs."""
+        if not request.needs_thread:
+            return None
+        outer_runs = [] if request.outer is None else request.outer.chain
+        depth = sum(run.slot is not None for run in outer_runs)
+        return self.slots.request(request.tool.name, depth, goes_first=is_retry)
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         """Run work that the end of the process waits for. Its error is for the tasks that await it."""

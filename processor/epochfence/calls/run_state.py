@@ -5,13 +5,14 @@ The log says how a call ends. The state here says what the tool has done, which 
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any, NamedTuple
 
 from epochfence.calls.tools import Effect, Tool
-from epochfence.clients.compensator import CompensationRun
+from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import ToolRun
+from epochfence.system.bulkhead import Slot
 
 HEARTBEATS_APART_MS = 2_000
 """The log gets at most one heartbeat of a call in this time."""
@@ -99,6 +100,10 @@ class Run:
         """The inner calls that have failed for good, so that a further try gets the same failure."""
         self.task: asyncio.Task[Any] | None = None
         """Runs the tool. It is done when the tool's answer is in the log."""
+        self.slot: Slot | None = None
+        """The slot of the newest attempt, if the tool needs a thread."""
+        self.is_closed = False
+        """Set for a finishing call whose caller has seen its end."""
         self.cancelling: asyncio.Task[Any] | None = None
         """Writes the caller's cancellation. The tool's answer waits for it, because the first in the log counts."""
         self.deadline_s = self._latest_s = self._recorded_s = 0.0
@@ -123,6 +128,27 @@ class Run:
     def is_late(self) -> bool:
         """Whether the call is given up, or its deadline has passed."""
         return self.is_given_up or self._loop.time() >= self.deadline_s
+
+    @property
+    def is_unwanted(self) -> bool:
+        """Whether no function may start for this run any more. A finishing call goes on after its deadline."""
+        return self.is_closed or (self.is_given_up if self.tool.finishes else self.is_late)
+
+    async def require_wanted(self) -> None:
+        """The last check of a lookup. Raises NoAnswer."""
+        if self.is_unwanted:
+            raise NoAnswer
+
+    def occupy(self, slot: Slot | None) -> None:
+        """Take the slot for the next attempt."""
+        self.slot = slot
+        if slot is not None:
+            slot.is_overdue = lambda: self.is_late
+
+    def free_slot(self) -> None:
+        """The attempt needs its thread no more."""
+        if self.slot is not None:
+            self.slot.release()
 
     @property
     def is_over(self) -> bool:
@@ -204,4 +230,5 @@ def effect_of(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) ->
     key = call.idempotency_key
     arguments = call.arguments or b""
     run = CompensationRun(call.call_id, call.tool, arguments, None, call.token, key, key, "", call.deadline_s, 1)
-    return Effect(call.call_id, arguments, key, None, before, labels, False, run)
+    effect = Effect(call.call_id, arguments, key, None, before, labels, False, run)
+    return replace(effect, check_last=call.run.require_wanted) if isinstance(call, RunningCall) else effect

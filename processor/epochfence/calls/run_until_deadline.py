@@ -75,6 +75,7 @@ class SingleTry:
 
     def begin_first_try(self, free: list[Free], *, is_delayed: bool) -> None:
         """Start the tool, for the request that has the right to. `is_delayed`: the try needs an entry for its lease."""
+        self.run.occupy(self._prerequisites.waiting.hand_over_slot())
         self._begin_try(1, free, is_delayed=is_delayed)
 
     async def wait(self, state: Standing) -> Outcome:
@@ -95,6 +96,7 @@ class SingleTry:
 
     async def join(self) -> Outcome:
         """Wait for a call that another request has started. Its process may have died, so this one stands in for it."""
+        self._prerequisites.waiting.free_slot()
         call_id = self.run.call_id
         asked = question(call_id, self._calls.source, self._calls.connection.now_ms())
         state = known(await self._history.ask(asked, self._calls.answer_timeout_ms))
@@ -140,12 +142,20 @@ class SingleTry:
             if self._calls.now_ms() < due_ms:
                 await asyncio.sleep((due_ms - self._calls.now_ms() + 1) / 1000)
                 continue
+            taken = None
+            slot = self._services.request_slot(self._request, is_retry=True)
+            self.run.occupy(slot)
             try:
+                if slot is not None:
+                    await slot.wait()
                 if self.run.is_over or not await self._prerequisites.may_try_again(self.run):
                     return
                 taken = await Lease(self._calls, ledger, self.run).take_next(reading)
             except ClusterError:
                 return  # the call ends at its deadline
+            finally:
+                if taken is None:
+                    self.run.free_slot()
             if taken is not None:
                 break
         self._begin_try(taken.tries.begun, [], is_delayed=False)
@@ -184,6 +194,7 @@ class SingleTry:
                     return answer
             return answer
         finally:
+            run.free_slot()
             if run.cancelling is not None:
                 await asyncio.shield(run.cancelling)
 

@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import Literal, get_args
 
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
+from epochfence.clients.function_runner import LastCheck
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.failed_undos import EPOCHS_WITHOUT_UNDO as EPOCHS_WITHOUT_UNDO
 from epochfence.protocol.conventions.remarks import Why
@@ -38,12 +39,17 @@ class CannotUndoNow(NoAnswer):
     """Raised by an undo that has sent nothing, because it lacks credentials. It waits for `Tool.can_undo`."""
 
 
+async def _check_nothing() -> None:
+    pass
+
+
 @dataclass(frozen=True, slots=True)
 class Effect:
     """The possible effect of a call, for its undo and its lookup.
 
     `answer` is None if the tool has not answered. `before` is the value of `Request.before`. `is_last` is False if the
-    tool may still have an effect, and the undo will therefore run again.
+    tool may still have an effect, and the undo will therefore run again. A function that has had to wait awaits
+    `check_last` before its request. That raises NoAnswer if the request is not wanted any more.
     """
 
     call_id: str
@@ -54,6 +60,7 @@ class Effect:
     labels: Mapping[str, str]
     is_last: bool
     run: CompensationRun = field(repr=False)
+    check_last: LastCheck = field(default=_check_nothing, repr=False, compare=False)
 
 
 @dataclass(frozen=True)

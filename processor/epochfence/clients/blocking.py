@@ -249,7 +249,8 @@ class _DispatchClient:
 class _DispatchOptions(TypedDict, total=False):
     journal: Required[Journal]
     name: str
-    concurrency: int
+    concurrency: int | None
+    concurrency_per_tool: int | None
 
 
 class _GatewayOptions(_DispatchOptions, total=False):

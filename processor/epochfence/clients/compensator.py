@@ -38,7 +38,7 @@ from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, V
 from epochfence.stories.sentences import command
 from epochfence.system.backoff import backoff
 from epochfence.system.bounded_dict import BoundedDict
-from epochfence.system.threads import in_thread, undo_threads
+from epochfence.system.threads import callback_threads, in_thread
 from epochfence.text.secret_masking import without_credentials
 from epochfence.wire.call_uuid import HasUuid
 
@@ -112,7 +112,8 @@ class Compensator(DispatchLoop):
 
     - `journal`: must survive the process. All compensators of a topic prefix share it. Two compensators may run a key
       at the same time, and still answer with one execution.
-    - `concurrency`: the largest number of functions that run at the same time.
+    - `concurrency`, `concurrency_per_tool`: the most functions that run at once, in all and of one tool. With neither,
+      the tools share 64 slots, and each may run 8 functions even if those are taken.
     - `is_ours`: for several processes with the same handlers. It says whether this process has made the call with a
       call_id. The others leave the call to this process for 3 s, or half of the call's `timeout_ms`.
     - `on_attention`: gets the `epochfence.stories.Story` of each call of these tools that needs an operator, at least
@@ -158,7 +159,8 @@ class Compensator(DispatchLoop):
         *,
         journal: Journal,
         name: str = "compensator",
-        concurrency: int = 64,
+        concurrency: int | None = None,
+        concurrency_per_tool: int | None = None,
         retry_first_ms: int = 500,
         retry_max_ms: int = 60_000,
         is_ours: Callable[[str], bool] | None = None,
@@ -174,7 +176,7 @@ class Compensator(DispatchLoop):
             must_be_function(on_attention, "on_attention")
         if not 0 <= retry_first_ms <= retry_max_ms:
             raise UsageError("retry_first_ms must be 0 or more, and retry_max_ms must not be smaller")
-        super().__init__(connection, name, _is_compensation, concurrency)
+        super().__init__(connection, name, _is_compensation, concurrency, concurrency_per_tool)
         self._handlers = handlers
         self._registered: dict[str, CompensationFunction] = {}
         self._journal = journal
@@ -229,7 +231,8 @@ class Compensator(DispatchLoop):
     def postpone(self, run: CompensationRun) -> None:
         """Queue the dispatch of a try again, behind its backoff. The try must end with NoAnswer."""
         opened = self._open.under_token(run.call_id, run.token)
-        if opened is not None and all((turn.call_id, turn.token) != (run.call_id, run.token) for turn in self._queue):
+        waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))
+        if opened is not None and (run.call_id, run.token) not in waiting:
             self._enqueue(opened)
 
     def abandon(self, run: CompensationRun) -> None:
@@ -554,7 +557,7 @@ async def _run(function: CompensationFunction, run: CompensationRun, messages: b
 
     Raises NoAnswer, CancelledError if this is cancelled, and no other error.
     """
-    end = await end_of(function, run, threads=undo_threads)
+    end = await end_of(function, run, threads=callback_threads)
     if isinstance(end.error, NoAnswer):
         raise end.error
     if isinstance(end.error, NotCompensated):

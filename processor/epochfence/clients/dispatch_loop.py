@@ -3,7 +3,7 @@
 The order of the steps keeps the promises of both:
 
 1. After a start and after each failed reading, the loop reads all committed decisions before it acts on a dispatch.
-2. When the turn of a dispatch comes, the loop checks that it is still open. So it does not start a fenced call. If
+2. When a dispatch has got its slot, the loop checks that it is still open. So it does not start a fenced call. If
    the dispatch is not new, the reading may lag, so the loop first reads up to the end of the log.
 3. The loop first records that the decision about an answer was read. Then it moves the position where the next start
    begins to read.
@@ -13,8 +13,9 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import suppress
+from functools import partial
 from heapq import heapify, heappop, heappush
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import Any, ClassVar, Self
 
 from epochfence.clients.cluster_retries import pauses_s, retry
 from epochfence.clients.connections.interface import (
@@ -25,12 +26,12 @@ from epochfence.clients.connections.interface import (
     require_right_to_write,
 )
 from epochfence.clients.connections.log_reader import reader_of
+from epochfence.clients.due_dispatches import DueDispatches, QueuedDispatch
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.journal.grouped import Grouped as Grouped
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.read_barrier import ReadBarrier
 from epochfence.clients.round_trip import end_tasks
-from epochfence.clients.token import FenceToken
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError, must_be_text
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
@@ -47,18 +48,6 @@ _NEW_FOR_MS = 250
 """A dispatch of this age shows by itself that the reading does not lag."""
 
 
-class _QueuedDispatch(NamedTuple):
-    """The *turn* of an open dispatch in the queue. It may start at `not_before_s` on the loop's clock.
-
-    `number` counts the turns, so that those with the same time keep their order.
-    """
-
-    not_before_s: float
-    number: int
-    call_id: str
-    token: FenceToken
-
-
 class DispatchLoop(ABC):
     """The loop of a gateway or a compensator.
 
@@ -71,22 +60,28 @@ class DispatchLoop(ABC):
     answers_with: ClassVar[type[Event]]
     """The type of event that answers a dispatch."""
 
-    def __init__(self, connection: Connection, name: str, wanted: Callable[[Dispatch], bool], concurrency: int) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        name: str,
+        wanted: Callable[[Dispatch], bool],
+        concurrency: int | None,
+        concurrency_per_tool: int | None = None,
+    ) -> None:
         if not name:
             raise UsageError("the name must not be empty: the journal finds earlier starts by it")
         must_be_text(name=name)
-        if concurrency < 1:
-            raise UsageError(f"concurrency must be 1 or more, not {concurrency}")
         self.name = name
         self._connection = connection
-        self._concurrency = concurrency
         self._open = OpenDispatches(wanted)
-        self._queue: list[_QueuedDispatch] = []
-        self._turns = 0
+        self._queue: list[QueuedDispatch] = []
+        """A heap of the dispatches that wait for their time."""
+        self._due = DueDispatches(concurrency, concurrency_per_tool)
+        self._enqueued = 0
         self._timer: asyncio.TimerHandle | None = None
         """Wakes the loop when the first dispatch in the queue may start."""
-        self._next_turns: dict[str, _QueuedDispatch] = {}
-        """call_id -> the next turn of a call whose function still runs."""
+        self._next_of_call: dict[str, QueuedDispatch] = {}
+        """call_id -> the next dispatch of a call whose function still runs."""
         self._running: dict[asyncio.Task[None], str] = {}
         """The task of each running function -> its call_id."""
         self._others: set[asyncio.Task[None]] = set()
@@ -361,10 +356,8 @@ class DispatchLoop(ABC):
                 # The right to write may have been taken away. Without it, a new answer could not be sent.
                 await retry(lambda: require_right_to_write(self._connection, self.answers_with))
                 self._enqueue_fresh()
-                while len(self._running) < self._concurrency:
-                    opened = self._pop_due()
-                    if opened is None:
-                        break
+                self._collect_due()
+                while (opened := self._pop_due()) is not None:
                     self._start(opened)
             await self._sleep_until_woken()
 
@@ -374,34 +367,39 @@ class DispatchLoop(ABC):
         self._wake.clear()
 
     def _enqueue_fresh(self) -> None:
-        """Queue the dispatches that have opened since the last time.
-
-        Drop the turns of ended ones, if there are many.
-        """
+        """Queue the dispatches that have opened since the last time. Drop the ended ones, if there are many."""
         for opened in self._open.take_fresh():
             self._enqueue(opened)
-        if len(self._queue) > 2 * len(self._open) + _STALE_MAX:
-            self._queue = [turn for turn in self._queue if self._open.under_token(turn.call_id, turn.token)]
+        if len(self._queue) + len(self._due) > 2 * len(self._open) + _STALE_MAX:
+            self._queue = list(filter(self._is_open, self._queue))
             heapify(self._queue)
+            self._due.keep_only(self._is_open)
+
+    def _is_open(self, queued: QueuedDispatch) -> bool:
+        return self._open.under_token(queued.call_id, queued.token) is not None
 
     def _enqueue(self, opened: OpenDispatch) -> None:
         """Put a dispatch into the queue, behind the pause that `_wait_s` asks for."""
-        self._turns += 1
+        self._enqueued += 1
         not_before_s = asyncio.get_running_loop().time() + self._wait_s(opened)
-        heappush(self._queue, _QueuedDispatch(not_before_s, self._turns, opened.call_id, opened.token))
+        heappush(self._queue, QueuedDispatch(not_before_s, self._enqueued, opened.call_id, opened.token, opened.tool))
+
+    def _collect_due(self) -> None:
+        """Let the dispatches whose time has come wait for a slot, and set the timer for the next."""
+        now_s = asyncio.get_running_loop().time()
+        while self._queue and self._queue[0].not_before_s <= now_s:
+            self._due.add(heappop(self._queue))
+        if self._queue:
+            self._wake_at(self._queue[0].not_before_s)
 
     def _pop_due(self) -> OpenDispatch | None:
-        """Take the next dispatch that may start now out of the queue. Without one, set the timer and return None."""
-        while self._queue:
-            if self._queue[0].not_before_s > asyncio.get_running_loop().time():
-                self._wake_at(self._queue[0].not_before_s)
-                return None
-            turn = heappop(self._queue)
-            opened = self._open.under_token(turn.call_id, turn.token)
-            if opened is None or (self._last_calls is not None and turn.call_id not in self._last_calls):
+        """Take the next dispatch that may start now out of the queue."""
+        while (queued := self._due.pop()) is not None:
+            opened = self._open.under_token(queued.call_id, queued.token)
+            if opened is None or (self._last_calls is not None and queued.call_id not in self._last_calls):
                 continue
-            if self.one_at_a_time_of_a_call and turn.call_id in self._running.values():
-                self._next_turns[turn.call_id] = turn
+            if self.one_at_a_time_of_a_call and queued.call_id in self._running.values():
+                self._next_of_call[queued.call_id] = queued
                 continue
             return opened
         return None
@@ -410,14 +408,15 @@ class DispatchLoop(ABC):
         """Start only these calls from now on, or all if that is None. Start the waiting ones without a pause."""
         self._last_calls = call_ids
         self._enqueue_fresh()
-        self._queue = [turn._replace(not_before_s=0.0) for turn in self._queue]
+        self._queue = [queued._replace(not_before_s=0.0) for queued in self._queue]
         heapify(self._queue)
         self._wake.set()
 
     def _start_calls_of(self, tool: str) -> None:
         """Start the open dispatches of a tool that had no function until now."""
         self._enqueue_fresh()
-        waiting = {turn.call_id for turn in (*self._queue, *self._next_turns.values())} | set(self._running.values())
+        waiting = {queued.call_id for queued in (*self._queue, *self._due)}
+        waiting.update(self._next_of_call, self._running.values())
         for opened in self._open:
             if opened.tool == tool and opened.call_id not in waiting:
                 self._enqueue(opened)
@@ -433,7 +432,8 @@ class DispatchLoop(ABC):
         """Act on a dispatch in a task, which takes one of the `concurrency` slots."""
         task = self._spawned(self._act_if_open(opened))
         self._running[task] = opened.call_id
-        task.add_done_callback(self._free_slot)
+        self._due.take_slot(opened.tool)
+        task.add_done_callback(partial(self._free_slot, opened.tool))
 
     async def _act_if_open(self, opened: OpenDispatch) -> None:
         if abs(self._connection.now_ms() - opened.decided_at_ms) > _NEW_FOR_MS:
@@ -442,13 +442,14 @@ class DispatchLoop(ABC):
                 return
         await self._act_on(opened)
 
-    def _free_slot(self, task: "asyncio.Task[None]") -> None:
-        """A function has ended. Queue the next turn of its call, if one has waited for it."""
+    def _free_slot(self, tool: str, task: "asyncio.Task[None]") -> None:
+        """A function has ended. Queue the next dispatch of its call, if one has waited for it."""
+        self._due.free_slot(tool)
         call_id = self._running.pop(task)
-        turn = self._next_turns.pop(call_id, None)
-        if turn is not None:
-            heappush(self._queue, turn)
-        if self._queue:
+        queued = self._next_of_call.pop(call_id, None)
+        if queued is not None:
+            heappush(self._queue, queued)
+        if self._queue or self._due:
             self._wake.set()
 
     async def _dispatch(self, opened: OpenDispatch) -> Dispatch:

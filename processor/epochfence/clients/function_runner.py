@@ -6,10 +6,11 @@ work.
 """
 
 import asyncio
-import contextvars
 import inspect
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,17 +22,20 @@ from epochfence.clients.returned_work import run_to_end
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
 from epochfence.clients.tool_errors.messages import is_withheld, logged_detail, reason_of
-from epochfence.clients.undo_slots import CURRENT_SLOT
-from epochfence.errors import MisplacedError, PortableError
+from epochfence.errors import ClusterError, MisplacedError, PortableError
 from epochfence.logger import Log
 from epochfence.protocol.conventions.remarks import ERROR
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.system.threads import Threads, callback_threads
+from epochfence.system.bulkhead import Bulkhead, Slot
+from epochfence.system.django_connections import close_connections_broken_by
+from epochfence.system.threads import DEPTH, Threads, UserThreads, callback_threads
 from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
 
-_threads = Threads("epochfence-tool")
+_threads = UserThreads("epochfence-tool")
+
+NO_THREAD_IN_TIME = "no thread was free before the deadline"
 
 
 class AbortedError(PortableError):
@@ -170,15 +174,15 @@ async def end_of(
 ) -> FunctionEnd:
     """Await a coroutine function, or run a plain function in a thread.
 
-    If a plain function has no thread before `begin_before_s` on the event loop's clock, it does not begin. Its error is
-    then NoEffect.
+    The caller limits the threads, by a slot that it takes before its last check. If the system gives no thread before
+    `begin_before_s` on the event loop's clock, the function does not begin. Its error is then NoEffect.
 
     Returns every error of the function, also SystemExit and StopIteration. Raised here, they would end the event loop
     or get lost between threads. Raises only if the running task itself is cancelled or ends.
     """
     running = asyncio.current_task()
     try:
-        if _needs_no_thread(function):
+        if not needs_thread(function):
             answer = await run_to_end(function(argument))
         else:
             ended = await _run_in_thread(function, argument, begin_before_s, threads)
@@ -202,43 +206,35 @@ async def _run_in_thread(
     def is_too_late() -> bool:
         return has_limit and loop.time() >= begin_before_s
 
-    context = contextvars.copy_context()
-    thread = loop.run_in_executor(threads.pool, context.run, _run_plain_function, function, argument, is_too_late)
+    try:
+        thread = threads.start(partial(_run_plain_function, function, argument, is_too_late))
+    except ClusterError as error:
+        raise NoEffect({"message": str(error)}) from None
     return await _wait_for_thread(thread)
 
 
-def _needs_no_thread(function: Callable[[Any], Any]) -> bool:
-    """Whether it is a coroutine function, a `partial` of one, or an object whose `__call__` is one."""
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
-
-
-async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
-    """Await a coroutine function, or run a plain function in a thread. `end_of` also handles errors."""
-    if _needs_no_thread(function):
-        return await run_to_end(function(argument))
-    slot = CURRENT_SLOT.get()
-    run_in_thread = callback_threads.start if slot is None else slot.run_in_thread
-    answer = await run_in_thread(partial(function, argument))
-    return await run_to_end(answer)
+def needs_thread(function: Callable[[Any], Any]) -> bool:
+    """False for a coroutine function, a `partial` of one, and an object whose `__call__` is one."""
+    return not (inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__))
 
 
 class OfLoop:
     """Runs a function in the event loop where the user gave it, if that is not the connection's loop."""
 
     def __init__(self, function: Callable[[Any], Any], loop: asyncio.AbstractEventLoop) -> None:
-        self._function = function
-        self._loop = loop
+        self.function = function
+        self.loop = loop
 
     @property
     def is_gone(self) -> bool:
         """Whether the function cannot run any more, because its loop is closed."""
-        return self._loop.is_closed()
+        return self.loop.is_closed()
 
     async def __call__(self, argument: Any) -> Body:
         """Run the function. Raises its errors."""
-        work = end_of(self._function, argument)
+        work = end_of(self.function, argument)
         try:
-            ending = asyncio.run_coroutine_threadsafe(work, self._loop)
+            ending = asyncio.run_coroutine_threadsafe(work, self.loop)
         except RuntimeError:
             work.close()
             raise NoEffect("its event loop was closed before it began") from None
@@ -246,6 +242,21 @@ class OfLoop:
         if end.error is not None:
             raise end.error
         return end.payload
+
+
+def freeing_slot(function: Callable[[Any], Any], slot: Slot) -> Callable[[Any], Any]:
+    """The plain function, which frees its slot early if it returns an awaitable. That needs no thread."""
+    if isinstance(function, OfLoop):
+        return OfLoop(freeing_slot(function.function, slot), function.loop)
+
+    def plain(argument: Any) -> Any:
+        answer = function(argument)
+        if inspect.isawaitable(answer):
+            with suppress(RuntimeError):  # the loop is closed
+                slot.granted.get_loop().call_soon_threadsafe(slot.release)
+        return answer
+
+    return plain if needs_thread(function) else function
 
 
 def _ends_the_task(running: "asyncio.Task[Any] | None", error: BaseException) -> bool:
@@ -269,7 +280,7 @@ def _run_plain_function(
     """
     try:
         if too_late():
-            raise NoEffect("no thread was free before the deadline")
+            raise NoEffect(NO_THREAD_IN_TIME)
         answer = function(argument)
         if inspect.isawaitable(answer):
             return answer
@@ -292,6 +303,89 @@ async def _wait_for_thread(thread: "asyncio.Future[FunctionEnd | Awaitable[Any]]
                 raise  # the executor was shut down
             task.uncancel()
     return thread.result()
+
+
+# ---- functions whose callers may stop waiting: undos, lookups, callbacks ---------------------------------------------
+
+_ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
+LastCheck = Callable[[], Awaitable[None]]
+"""Raises an error if a function that has waited must not start any more."""
+
+_slots = Bulkhead()
+_RUNNER: ContextVar[_ThreadRunner | None] = ContextVar("epochfence_thread_runner", default=None)
+
+
+async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
+    """Await a coroutine function, or run a plain function in a thread. `end_of` also handles errors."""
+    if needs_thread(function):
+        run_in_thread = _RUNNER.get() or partial(in_thread_of, id(function))
+        answer = await run_in_thread(partial(function, argument))
+    else:
+        answer = function(argument)
+    try:
+        return await run_to_end(answer)
+    except Exception as error:
+        await close_connections_broken_by(error)
+        raise
+
+
+async def in_thread_of(owner: Hashable, work: Callable[[], Any], check_last: LastCheck | None = None) -> Any:
+    """Run a plain function when one of its owner's threads is free. If the wait is cancelled, it never starts."""
+    slot = _slots.request(owner, DEPTH.get())
+    jobs: list[asyncio.Future[Any]] = []
+    try:
+        if not slot.is_held:
+            await slot.wait()
+            if check_last is not None:
+                await check_last()
+        return await _run_job(jobs, work)
+    finally:
+        slot.release_after(jobs)
+
+
+@asynccontextmanager
+async def reserved_thread(owner: Hashable) -> AsyncIterator[None]:
+    """Wait for one of the owner's threads. In the block, `call_function` uses it and does not wait."""
+    slot = _slots.request(owner, DEPTH.get())
+    jobs: list[asyncio.Future[Any]] = []
+    try:
+        await slot.wait()
+        with _running_by(partial(_run_job, jobs)):
+            yield
+    finally:
+        slot.release_after(jobs)
+
+
+@contextmanager
+def threads_of(owner: Hashable, check_last: LastCheck) -> Iterator[None]:
+    """In this block, `call_function` waits for one of the owner's threads, unless a thread is reserved."""
+    with _running_by(_RUNNER.get() or partial(in_thread_of, owner, check_last=check_last)):
+        yield
+
+
+@contextmanager
+def _running_by(runner: _ThreadRunner) -> Iterator[None]:
+    earlier = _RUNNER.get()
+    _RUNNER.set(runner)
+    try:
+        yield
+    finally:
+        _RUNNER.set(earlier)  # `reset` would fail if the garbage collector ends the block
+
+
+async def _run_job(jobs: "list[asyncio.Future[Any]]", work: Callable[[], Any]) -> Any:
+    job = callback_threads.start(partial(_without_stop_iteration, work))
+    jobs.append(job)
+    await asyncio.wait([job])  # a cancellation must not mark the job as done
+    return job.result()
+
+
+def _without_stop_iteration(work: Callable[[], Any]) -> Any:
+    """A future of asyncio cannot carry this error. It would never be done, and its slot never be free."""
+    try:
+        return work()
+    except StopIteration as error:
+        raise RuntimeError("the function raised StopIteration") from error
 
 
 # ---- programs written for release 0.1.0 may use these -----------------------------------------------------------

@@ -52,7 +52,8 @@ class ToolGateway(DispatchLoop):
     - `name`: the name of this gateway, by default the runner's. Two processes with the same name fence each other.
       Keep the name after a restart, so that the gateway finds the tools that were interrupted.
     - `idempotent`: tools that may run twice under one token.
-    - `concurrency`: the largest number of functions that run at the same time.
+    - `concurrency`, `concurrency_per_tool`: the most functions that run at once, in all and of one tool. With neither,
+      the tools share 64 slots, and each may run 8 functions even if those are taken.
     - `unknown_tools`: "leave" leaves the calls of other tools to other gateways and the watchdog. "fail" answers them
       with FAILURE. Use "fail" only if no other gateway of the runner has other tools.
     - `compensated_elsewhere`: other processes undo the tools. Then there is no warning about a missing compensator.
@@ -91,7 +92,8 @@ class ToolGateway(DispatchLoop):
         runner: str = "gateway",
         name: str = "",
         idempotent: Collection[str] = (),
-        concurrency: int = 64,
+        concurrency: int | None = None,
+        concurrency_per_tool: int | None = None,
         unknown_tools: Literal["leave", "fail"] = "leave",
         compensated_elsewhere: bool = False,
         no_effect: NoEffectOption | Mapping[str, NoEffectOption] = (),
@@ -102,7 +104,7 @@ class ToolGateway(DispatchLoop):
             if missing := sorted(set(named) - set(tools)):
                 raise UsageError(f"`{option}` names tools that this gateway does not have: {', '.join(missing)}")
         self._no_effect = {tool: NoEffectDeclaration(tool, error_tests(declared.get(tool))) for tool in tools}
-        super().__init__(connection, name or runner, self._is_ours, concurrency)
+        super().__init__(connection, name or runner, self._is_ours, concurrency, concurrency_per_tool)
         self.runner = runner
         self._tools = dict(tools)
         self._journal = journal

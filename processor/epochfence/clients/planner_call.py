@@ -14,7 +14,17 @@ from epochfence.clients.call_state import ABANDONED, CallHistory, DecisionFacts,
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import MissingCompensators
 from epochfence.clients.connections.interface import Connection, Watch
-from epochfence.clients.function_runner import OfLoop, ToolFunction, ToolRun, records_messages, run_tool
+from epochfence.clients.function_runner import (
+    NO_THREAD_IN_TIME,
+    FunctionOutcome,
+    OfLoop,
+    ToolFunction,
+    ToolRun,
+    freeing_slot,
+    needs_thread,
+    records_messages,
+    run_tool,
+)
 from epochfence.clients.outcomes import Answer, CallOutcome, Permit, Unknown
 from epochfence.clients.round_trip import end_tasks, new_id, question
 from epochfence.errors import ClusterError, EpochfenceError
@@ -26,6 +36,8 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, Outcome, Reason, Status
 from epochfence.system.asyncio_compat import timeout, timeout_at
+from epochfence.system.bulkhead import Bulkhead, Slot
+from epochfence.system.threads import DEPTH
 
 log = Log()
 
@@ -114,6 +126,7 @@ class RunningTools:
         self._source = source
         self._missing = MissingCompensators(connection, compensated_elsewhere)
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._slots = Bulkhead()
 
     def start(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
         """Run the tool in a task, and send its answer."""
@@ -149,7 +162,7 @@ class RunningTools:
     async def _run_and_answer(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
         """Run the tool, and send its answer until the log has it. A cancelled tool is answered UNKNOWN."""
         try:
-            outcome, payload, why = await run_tool(function, run, messages=records_messages(self._connection))
+            outcome, payload, why = await self._run_in_slot(function, run)
         except asyncio.CancelledError:
             # The planner is closed. This answer is the only sign that the tool may have had an effect.
             log.warning("a tool was cancelled, so its outcome is unknown", tool=run.tool, call_id=run.call_id)
@@ -162,6 +175,29 @@ class RunningTools:
         except TooLargeError as error:
             log.warning("an answer could not be sent, so the outcome is unknown", call_id=run.call_id, why=str(error))
             await self.answer_too_large(permit)
+
+    async def _run_in_slot(self, function: ToolFunction, run: ToolRun) -> FunctionOutcome:
+        messages = records_messages(self._connection)
+        if not needs_thread(function.function if isinstance(function, OfLoop) else function):
+            return await run_tool(function, run, messages=messages)
+        with self._slots.request(run.tool, DEPTH.get()) as slot:
+            if not slot.is_held and not await self._wait_for_slot(slot, run):
+                return FunctionOutcome(Outcome.FAILURE, NO_THREAD_IN_TIME.encode())
+            return await run_tool(freeing_slot(function, slot), run, messages=messages)
+
+    async def _wait_for_slot(self, slot: Slot, run: ToolRun) -> bool:
+        """Returns whether the tool has got its slot in time, and its call is still open then."""
+        loop = asyncio.get_running_loop()
+        if not await slot.wait(run.deadline_s - loop.time()):
+            return False
+        asked = question(run.call_id, self._source, self._connection.now_ms())
+        left_ms = max(round((run.deadline_s - loop.time()) * 1000), 1)
+        try:
+            with CallHistory(self._connection, run.call_id, with_reason=False) as history:
+                state = await history.ask(asked, left_ms)
+        except EpochfenceError:
+            return False
+        return isinstance(state, Permit) and state.token == run.token and loop.time() < run.deadline_s
 
     async def answer_too_large(self, permit: Permit) -> None:
         """Answer UNKNOWN in place of an answer that is too large.

@@ -8,17 +8,21 @@ import asyncio
 import os
 import sys
 from collections.abc import Callable
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import ParamSpec, TypeVar
 
 from epochfence.errors import starting_a_thread
+from epochfence.system.django_connections import close_old_connections
 from epochfence.system.thread_pool import ThreadPool
 
 Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")
 
 _MAX_THREADS = 256
+
+DEPTH: ContextVar[int] = ContextVar("epochfence_depth", default=0)
+"""The number of users' functions in our threads within which the present code was called."""
 
 
 class Threads:
@@ -39,14 +43,32 @@ class Threads:
             return asyncio.get_running_loop().run_in_executor(self.pool, copy_context().run, work)
 
 
+class UserThreads(Threads):
+    """For users' functions. None may wait after its last check, so there is no queue: take a slot before the check."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name, max_threads=sys.maxsize)
+
+    def start(self, work: Callable[[], Value]) -> "asyncio.Future[Value]":
+        """Run a function at once, as a web server runs a request."""
+        return super().start(partial(_run_as_request, work))
+
+
+def _run_as_request(work: Callable[[], Value]) -> Value:
+    DEPTH.set(DEPTH.get() + 1)
+    close_old_connections()
+    try:
+        return work()
+    finally:
+        close_old_connections()
+
+
 _client_threads = Threads("epochfence-client")
 """For the clients' own blocking work: a journal, a view's database, a request to the cluster."""
 caller_threads = Threads("epochfence-caller")
 """For the plain functions that a `ToolLoop` calls. A fenced one waits here for a thread of the tools."""
-callback_threads = Threads("epochfence-callback")
-"""For lookups and alert callbacks."""
-undo_threads = Threads("epochfence-undo", max_threads=sys.maxsize)
-"""An undo must not wait after its last check, so this pool has no queue. The slots in front of the check bound it."""
+callback_threads = UserThreads("epochfence-callback")
+"""For undos, lookups, alert callbacks, and the plain functions that a `ToolLoop` calls."""
 
 
 async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs) -> Value:
@@ -60,4 +82,4 @@ async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, *
 
 def is_client_pool(executor: object) -> bool:
     """Whether this is a pool of this module. No fenced tool runs in these."""
-    return any(executor is each.pool for each in (_client_threads, caller_threads, callback_threads, undo_threads))
+    return any(executor is each.pool for each in (_client_threads, caller_threads, callback_threads))

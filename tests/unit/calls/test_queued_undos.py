@@ -11,7 +11,7 @@ from epochfence.clients import Compensator, MemoryJournal, Planner, function_run
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.operator import Operator
 from epochfence.clients.undo_slots import UndoSlots
-from epochfence.system import threads
+from epochfence.system import bulkhead
 from epochfence.system.thread_pool import ThreadPool
 from tests.support.logs.shop import scene
 
@@ -108,8 +108,7 @@ def full_pools(monkeypatch):
     released = threading.Event()
     pool = ThreadPool(1, "epochfence-full")
     pool.submit(released.wait)
-    for each in (function_runner._threads, threads.callback_threads, threads.caller_threads):
-        monkeypatch.setattr(each, "pool", pool)
+    monkeypatch.setattr(function_runner._threads, "pool", pool)
     yield
     released.set()
 
@@ -137,9 +136,11 @@ async def test_a_compensators_plain_function_needs_no_thread_of_the_tools(shop):
     assert len(shop.undone) == 1
 
 
-def test_hung_threads_make_the_next_undo_wait_before_its_slot():
+def test_hung_threads_make_the_next_undo_wait_before_its_slot(monkeypatch):
+    monkeypatch.setattr(bulkhead, "THREADS_OF_A_TOOL", 2)
+
     async def main():
-        slots, released, entered = UndoSlots(at_once=1, threads=2), threading.Event(), []
+        slots, released, entered = UndoSlots(at_once=1), threading.Event(), []
 
         async def undo():
             async with slots.take():

@@ -3,15 +3,15 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import pytest
 
-from epochfence.clients import CompensationRun, Compensator, MemoryJournal, Planner, Terms, ToolRun, function_runner
+from epochfence.clients import CompensationRun, Compensator, MemoryJournal, Planner, Terms, ToolRun
 from epochfence.clients.call_state import ABANDONED
-from epochfence.clients.outcomes import CallOutcome, Committed, Compensated, Compensating, Permit, Unknown
+from epochfence.clients.outcomes import CallOutcome, Committed, Compensated, Compensating, Failed, Permit, Unknown
 from epochfence.protocol.vocabulary import Outcome, Policy
+from epochfence.system import bulkhead
 from epochfence.testing import MemoryCluster, run
 
 AWAY_S = 600
@@ -298,7 +298,7 @@ def test_a_plain_tool_that_waited_for_a_thread_until_its_deadline_is_not_begun(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     begun: list[str] = []
-    monkeypatch.setattr(function_runner._threads, "pool", ThreadPoolExecutor(1))
+    monkeypatch.setattr(bulkhead, "THREADS_OF_A_TOOL", 1)
 
     def slow(tool_run: ToolRun) -> None:
         begun.append(tool_run.call_id)
@@ -309,7 +309,9 @@ def test_a_plain_tool_that_waited_for_a_thread_until_its_deadline_is_not_begun(
         async with cluster.connect() as connection:
             async with Planner(connection, "agent") as planner:
                 both = (planner.run(slow, call_id=call_id, timeout_ms=200) for call_id in ("1", "2"))
-                assert [type(outcome) for outcome in await asyncio.gather(*both)] == [Compensating] * 2
+                first, second = await asyncio.gather(*both)
+                assert isinstance(first, Compensating)
+                assert isinstance(second, Failed | Compensating)  # its answer and its fence leave at the deadline
             (said,) = [found.decision for found in cluster.decisions("2") if found.decision.outcome is not None]
         assert begun == ["1"]
         assert (said.outcome, said.orphaned_effect) == (Outcome.FAILURE, False)

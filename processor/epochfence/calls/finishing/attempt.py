@@ -37,6 +37,9 @@ class WaitingCaller(Protocol):
     def can_wait_ms(self, delay_ms: int) -> bool:
         """Whether it would still begin a try after this delay."""
 
+    async def wait_for_slot(self) -> bool:
+        """Wait until the tool has a thread. Returns False if the caller's time ends first."""
+
     async def may_try_now(self) -> bool:
         """Whether the tool may run again. Raises ClusterError."""
 
@@ -151,6 +154,8 @@ class Attempt:
     async def _wait_to_repeat(self, caller: WaitingCaller) -> bool:
         """Wait for `Retry-After` or the backoff. Returns False if the tool must not run again."""
         await asyncio.sleep((self.try_at_ms - self._call.calls.now_ms()) / 1000)
+        if not await caller.wait_for_slot():
+            return False
         self._requests += 1
         try:
             return await caller.may_try_now() and await self._lease.extend_for_request(self._running.attempt)

@@ -10,6 +10,7 @@ from epochfence.calls.finishing.tries_ledger import TriesLedger
 from epochfence.calls.large_answers import fitted_answer
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.cluster_retries import retry
+from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import ask, new_id
 from epochfence.log.interface import TooLargeError
@@ -162,6 +163,8 @@ class Lookups:
             if tries_begun == 1 or not self._tool.idempotent:
                 raise
             answer = None
+        except NoAnswer:
+            raise
         except Exception as error:
             log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__)
             raise

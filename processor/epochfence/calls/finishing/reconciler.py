@@ -104,6 +104,8 @@ class Reconciler:
             answer = await self._lookups.ask(effect, reading.tries.begun)
         except NoEffect:
             await self._call.ledger.change(partial(rules.refuse, number=reading.tries.begun))
+        except NoAnswer:
+            raise
         except Exception as error:
             if is_last and isinstance(error, PersonNeeded):
                 raise

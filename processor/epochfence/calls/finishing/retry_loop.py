@@ -36,8 +36,10 @@ from epochfence.protocol.conventions.tries import Ending
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 from epochfence.system.asyncio_compat import TimeLimit, timeout_at
+from epochfence.system.bulkhead import Slot
 
 _ENDINGS = {NextAction.CLOSE: Ending.ABSENT, NextAction.UNDO: Ending.DROPPED}
+_NEVER_MS = 2**62
 
 
 class RetryLoop:
@@ -79,6 +81,8 @@ class RetryLoop:
         """Whether this caller has begun an attempt beside that of another process, which may still answer."""
         self._has_answer = False
         self._is_cancelled = False
+        self._next_slot: Slot | None = None
+        """The slot for a retry that is due."""
         self._pause: TimeLimit | None = None
         """The limit of the present wait. `_wake` moves it to now."""
 
@@ -87,13 +91,14 @@ class RetryLoop:
     def begin_first_try(self, free: list[Free], *, is_delayed: bool) -> None:
         """Start the tool of a call that this caller has opened. `is_delayed`: the try needs an entry for its lease."""
         self._has_started = True
-        self._spawn_try(self._first_try(free, is_delayed=is_delayed))
+        self._spawn_try(self._first_try(free, is_delayed=is_delayed), self._prerequisites.waiting.hand_over_slot())
 
     async def join(self) -> Outcome:
         """Wait for a call that another request has opened.
 
         If the call only stands for an equal one, this closes it, because its opener may have died before it could.
         """
+        self._prerequisites.waiting.free_slot()
         self._may_try &= self._has_logged_arguments
         refusal = await self._prerequisites.refusal_of_opener(self.run.call_id)
         if refusal is not None:
@@ -116,6 +121,12 @@ class RetryLoop:
         """Whether this caller would still begin a try after this delay."""
         return self._may_try and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self._until_s)
 
+    async def wait_for_slot(self) -> bool:
+        """Wait until this caller's running try has a thread again. Returns False if the caller's time ends first."""
+        slot = self._services.request_slot(self._request, is_retry=True)
+        self.run.occupy(slot)
+        return slot is None or await slot.wait(max(self._until_s - self._loop.time(), 0))
+
     async def may_try_now(self) -> bool:
         """Whether this caller's running try may repeat its tool."""
         is_wanted = self._may_try and not self._is_cancelled and self.run.cancelling is None and not self.run.is_over
@@ -123,9 +134,17 @@ class RetryLoop:
 
     async def wait(self, state: Standing) -> Outcome:
         """Follow the call from `state` on. Returns its end, or its state when this caller can do no more."""
+        try:
+            return await self._follow(state)
+        finally:
+            self._free_next_slot()
+
+    async def _follow(self, state: Standing) -> Outcome:
         while True:
             state = await self._after_news(state)
             if not isinstance(state, Permit) and (is_over(state) or isinstance(state, Committed | Failed)):
+                self._may_try = False
+                self.run.is_closed = True
                 return state
             if isinstance(state, Permit) and self._has_own_try_in_time:
                 state = await self._after_pause(state, self.run.deadline_s)  # there is no doubt yet
@@ -142,9 +161,11 @@ class RetryLoop:
                 return _as_under_way(await self._fenced(state))
             elif action is NextAction.LOOK:
                 await self._look()
-            elif action in (NextAction.RETRY, NextAction.RERUN):
+            elif action in (NextAction.RETRY, NextAction.RERUN) and not self._waits_for_slot:
                 await self._begin_try(is_retry=action is NextAction.RETRY)
             else:
+                if not self._waits_for_slot:
+                    self._free_next_slot()
                 state = await self._after_pause(state, self._on_loop_clock_s(until_ms))
 
     # ---- what is known ----------------------------------------------------------------------------------------------
@@ -221,7 +242,7 @@ class RetryLoop:
             and not has_lost_resources,
             opened_ms=self._opening.occurred_at_ms,
             has_tried=self._newest_try is not None,
-            try_at_ms=self._try_at_ms,
+            try_at_ms=_NEVER_MS if self._waits_for_slot else self._try_at_ms,
             has_started=self._has_started,
         )
         return self._lookups.added_to(doubt)
@@ -282,10 +303,15 @@ class RetryLoop:
                 await self._call.send_answer(answer, FinishedBy.LOOKUP)
 
     async def _begin_try(self, *, is_retry: bool) -> None:
-        """Start another try, if this caller gets its lease.
+        """Start another try, if this caller gets a slot and then its lease.
 
-        A rollback of the call, or a later call in the way, forbids it.
+        A rollback of the call, or a later call in the way, forbids it. Without a free slot, the caller queues for one
+        and follows the call meanwhile. So the rules decide anew after the wait.
         """
+        slot = self._next_slot = self._next_slot or self._services.request_slot(self._request, is_retry=True)
+        if slot is not None and not slot.is_held:
+            slot.granted.add_done_callback(self._wake)
+            return
         if not await self._prerequisites.may_try_again(self.run):
             self._may_try = False
             return
@@ -294,7 +320,17 @@ class RetryLoop:
             self._has_overtaken |= self._call.calls.now_ms() < rules.lease_end_ms(self._reading.tries)
             self._reading = taken
             self.run.apply(RunEvent.ENTERED)
-            self._spawn_try(self._try(taken.tries.begun, is_retry=is_retry))
+            self._next_slot = None
+            self._spawn_try(self._try(taken.tries.begun, is_retry=is_retry), slot)
+
+    @property
+    def _waits_for_slot(self) -> bool:
+        return self._next_slot is not None and not self._next_slot.is_held
+
+    def _free_next_slot(self) -> None:
+        if self._next_slot is not None:
+            self._next_slot.release()
+            self._next_slot = None
 
     async def _fenced(self, state: Standing) -> Outcome:
         """Fence the call if it is open. Returns its state."""
@@ -314,9 +350,17 @@ class RetryLoop:
 
     # ---- tries ------------------------------------------------------------------------------------------------------
 
-    def _spawn_try(self, attempt: Coroutine[Any, Any, None]) -> None:
+    def _spawn_try(self, attempt: Coroutine[Any, Any, None], slot: Slot | None) -> None:
         """Run a try in a task of its own."""
-        self.run.task = self._services.spawn(attempt)
+
+        async def in_slot() -> None:
+            try:
+                await attempt
+            finally:
+                self.run.free_slot()
+
+        self.run.occupy(slot)
+        self.run.task = self._services.spawn(attempt if slot is None else in_slot())
         self._services.unfinished.note_try(self.run)
 
     async def _first_try(self, free: list[Free], *, is_delayed: bool) -> None:

@@ -52,7 +52,6 @@ _OTHERS_OK_MS = 3_000
 """Time for the OK of the process that has run the last undo. A second OK would be reported as a broken promise."""
 _ASK_AGAIN_MS = 1_000
 _UNDOS_OF_A_TOOL = 64
-_THREADS_OF_A_TOOL = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +81,7 @@ class CompensationRunner:
         self._tools = tools
         self._recovery = recovery
         self._rollbacks = rollbacks
-        self._slots = defaultdict[str, UndoSlots](
-            partial(UndoSlots, at_once=_UNDOS_OF_A_TOOL, threads=_THREADS_OF_A_TOOL)
-        )
+        self._slots = defaultdict[str, UndoSlots](partial(UndoSlots, _UNDOS_OF_A_TOOL))
 
     async def undo(self, run: CompensationRun) -> None:
         """Return when the call's effect is absent. Raises the error of the tool's undo, PersonNeeded and NoAnswer."""
@@ -145,6 +142,12 @@ def _effect_of(run: CompensationRun, labels: dict[str, str]) -> Effect:
     return Effect(run.call_id, run.arguments or b"", key, run.evidence, None, of_user(labels), True, run)
 
 
+async def _require_live(recovery: CallRecovery, run: CompensationRun) -> None:
+    """Raise NoAnswer if an operator has closed the call, or a newer epoch goes on."""
+    await recovery.until_current()
+    recovery.live(run)
+
+
 class CompensationTry:
     """One try of the compensation `run`, which removes the effect of `undone`."""
 
@@ -166,7 +169,7 @@ class CompensationTry:
         self._run = run
         self._tool = tool
         self._undone = undone
-        self._effect = undone.effect
+        self._effect = replace(undone.effect, check_last=partial(_require_live, recovery, run))
         self._start: StartEntry | None = None
         """The claims and the old state of a call with resources."""
         self._tries: Tries | None = None
@@ -213,8 +216,7 @@ class CompensationTry:
         """Wait for the call's resources, and claim them. Raises NoAnswer if an operator has closed it meanwhile."""
         compensated = CallRef(self._run.call_id, self._run.token.incarnation)
         await self._services.resources.claim_again(compensated, self._undone.ref, start.claims, self._tool.quiet_ms)
-        await self._recovery.until_current()
-        self._recovery.live(self._run)
+        await _require_live(self._recovery, self._run)
 
     def _opened_ms(self, call: UnfinishedCall) -> int:
         """The log's time of the opening, or the latest that it can have been."""
@@ -417,7 +419,7 @@ class CompensationTry:
                 return
             await check_last()
             try:
-                await tool.undo(effect)
+                await tool.undo(replace(effect, check_last=check_last))
             except PersonNeeded:
                 if is_last:
                     raise

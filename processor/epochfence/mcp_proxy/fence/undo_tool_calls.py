@@ -165,17 +165,19 @@ class Undoer:
             return await self._session_for(sent.session.account.process)
         return await self._session_for(values.get("environment"))
 
-    async def _send(self, effect: Effect, values: Values, asked: ToolRequest) -> ServerAnswer:
+    async def _send(self, effect: Effect, values: Values, asked: ToolRequest, *, writes: bool = False) -> ServerAnswer:
         """Call a tool for the undo or the lookup of this effect, with the credentials of its account.
 
         Raises CannotUndoNow if it must wait for a client or a sign-in, NotCompensated if the request was not sent, and
-        NoReplyError.
+        NoReplyError. A server may take a minute to start, so a request that `writes` is checked again after that.
         """
         has_secrets = MASK in values.get("arguments", {}).values()
         if has_secrets and MASK in str(asked.arguments):
             raise PersonNeeded(f"{asked.tool} needs a value that was masked as a secret")
         try:
             session = await self._session(effect, values)
+            if writes:
+                await effect.check_last()
             async with timeout(_ANSWER_S):
                 answer = await call_to_the_end(session, *asked)
         except (NoClientError, SignInNeededError) as error:
@@ -205,7 +207,7 @@ class Undoer:
             return
         if may_be_a_notice(tool, values):
             await self._require_a_value(tool, effect, values)
-        failure = failure_of_undo(tool, await self._send(effect, values, request))
+        failure = failure_of_undo(tool, await self._send(effect, values, request, writes=True))
         reading = reading_after_undo(tool, values)
         if reading is not None:
             is_back = is_restored(tool, values, await self._send(effect, values, reading))
