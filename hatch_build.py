@@ -42,6 +42,7 @@ HOT = (
     "engine/table_topic.py",
     "engine/table_writing.py",
     "engine/task.py",
+    "engine/timeout_gate.py",
     "engine/watchdog.py",
     "engine/kafka/fetching.py",
     "engine/kafka/transactions.py",

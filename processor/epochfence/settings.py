@@ -79,6 +79,8 @@ class Settings(BaseSettings):
     """Time out overdue epochs, so that calls end even if their planner has crashed."""
     watchdog_grace_ms: int = Field(default=30_000, ge=100)
     """Grace period after a call's timeout before the watchdog acts. Also its retry interval."""
+    max_timeout_wait_ms: int = Field(default=960_000, ge=1_000)
+    """Longest wait of a timeout for answers behind an open transaction. Keep it above `transaction.max.timeout.ms`."""
     refuse_copied_events: bool = True
     """Do not start on a new log whose events look like a mirrored copy. Turn it off only for hand-written events."""
     store_directory: Path | None = None

@@ -105,6 +105,7 @@ FAULTS_AND_ENDINGS = (
     "a broker takes no record of an ended transaction",
     "a slot joins",
     "a slot leaves",
+    "a timeout waits for hidden answers",
     "abort before the seal",
     "abort after the seal",
     "acknowledgement lost",

@@ -3,10 +3,14 @@
 It keeps the next record of each input and waits until each input has one or is at its end. Then it takes the record
 with the lowest broker timestamp. If two are equal, the order is ToolCall, Result, Compensation, Timeout. Without the
 merge, a backlog would give every timeout before the result that was in time.
+
+Records that are held (timeout_gate.py) stay in their queue, and the other inputs pass them.
 """
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final
 
 from mypy_extensions import mypyc_attr
@@ -56,6 +60,15 @@ class _Queue:
         self.bytes = 0
         self.is_at_end = False
         self.position = position
+        self.held_from: int | None = None
+        self.free = 0
+        """The number of records at the front that the current `take` may take."""
+        self.last_taken_ms = -1
+
+    def count_free(self) -> int:
+        if self.held_from is None:
+            return len(self.records)
+        return bisect_left(self.records, self.held_from, key=attrgetter("offset"))
 
     def next_order(self) -> int:
         return self.records[self.taken].order
@@ -84,6 +97,23 @@ class Merge:
     def has_records(self) -> bool:
         """Whether any input has a waiting record."""
         return any(queue.records for queue in self._queues)
+
+    def has_free_records(self) -> bool:
+        """Whether any input has a waiting record that is not held."""
+        return any(queue.count_free() for queue in self._queues)
+
+    def records(self, input: int) -> list[InputRecord]:
+        """The waiting records of an input. The caller must not change the list."""
+        return self._queues[input].records
+
+    def newest_ms(self, input: int) -> int:
+        """The timestamp of the newest record that was offered, or -1."""
+        queue = self._queues[input]
+        return queue.records[-1].timestamp_ms if queue.records else queue.last_taken_ms
+
+    def hold_from(self, input: int, offset: int | None) -> None:
+        """Take no record of the input from this offset on. None releases them."""
+        self._queues[input].held_from = offset
 
     def reached_end(self, input: int) -> None:
         """The input has no more records for now. An end-of-partition event says so, or a position at the high
@@ -115,19 +145,22 @@ class Merge:
         taken: list[InputRecord] = []
         if self.waiting_for():
             return taken
-        heads = [queue for queue in self._queues if queue.records]
+        for queue in self._queues:
+            queue.free = queue.count_free()
+        heads = [queue for queue in self._queues if queue.free]
         while heads and len(taken) < limit:
             queue = _first(heads)
             record = queue.records[queue.taken]
             queue.taken += 1
             queue.bytes -= record.size
             taken.append(record)
-            if queue.taken == len(queue.records):
+            if queue.taken == queue.free:
                 if not queue.is_at_end:
                     break
                 heads.remove(queue)
         for queue in self._queues:
             if queue.taken:
+                queue.last_taken_ms = queue.records[queue.taken - 1].timestamp_ms
                 del queue.records[: queue.taken]
                 queue.taken = 0
         return taken

@@ -18,6 +18,7 @@ from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.merge import InputRecord, Merge
 from epochfence.engine.snapshots import SnapshotWriter
 from epochfence.engine.table_writing import Change, ChangedCall, Lacks, TableLag, changes_of, rows_of
+from epochfence.engine.timeout_gate import TIMEOUTS, TimeoutGate
 from epochfence.errors import ClusterError
 from epochfence.log.interface import Sink, SnapshotSink, TopicFacts
 from epochfence.log.running_hash import RunningChain
@@ -97,6 +98,7 @@ class PartitionTask:
     ) -> None:
         self.number = number
         self.merge = Merge(state.next_offsets)
+        self.timeout_gate = TimeoutGate(self.merge, decoders[TIMEOUTS])
         self._facts = facts
         self._parameters = parameters
         self._decoders = decoders

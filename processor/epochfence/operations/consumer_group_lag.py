@@ -147,6 +147,16 @@ def examine_deleted(inputs: Mapping[InputPlace, Offsets]) -> Iterator[Diagnosis]
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.INPUT_DELETED, f"{topic}[{number}]", sentence)
 
 
+def timeouts_behind(place: InputPlace, inputs: Mapping[InputPlace, Offsets]) -> InputPlace | None:
+    """The partition of `timeouts` that has undecided offsets while an open transaction hides answers in `place`."""
+    topic, number = place
+    for name in ("results", "compensations"):
+        timeouts = (topic.removesuffix(name) + "timeouts", number)
+        if topic.endswith(name) and timeouts in inputs and inputs[place].held_back and inputs[timeouts].lag:
+            return timeouts
+    return None
+
+
 def examine_lag(
     before: Mapping[InputPlace, Offsets],
     after: Mapping[InputPlace, Offsets],
@@ -156,15 +166,16 @@ def examine_lag(
     """Find partitions that do not move although records wait.
 
     `has_record(topic, partition, start, end)` says whether a committed record is there. Control records and aborted
-    records also take offsets, but get no decision.
+    records also take offsets, but get no decision. Timeouts behind an open transaction have a finding of their own.
     """
+    held = {timeouts_behind(place, after) for place in after}
     for number in sorted({number for _, number in after}):
         mine = {topic: offsets for (topic, n), offsets in after.items() if n == number}
         moved = any(before[topic, number].committed != offsets.committed for topic, offsets in mine.items())
         behind = [
             (topic, offsets)
             for topic, offsets in sorted(mine.items())
-            if offsets.lag and _is_there(topic, number, offsets, has_record)
+            if offsets.lag and (topic, number) not in held and _is_there(topic, number, offsets, has_record)
         ]
         if behind and not moved:
             waiting = ", ".join(f"{topic} from offset {offsets.stable - offsets.lag}" for topic, offsets in behind)

@@ -27,6 +27,7 @@ from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.acls_by_role import GROUP, TOPIC
 from epochfence.log.kafka.extra_partitions import extra_partitions
 from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.open_transactions import OpenTransaction
 from epochfence.log.kafka.options import group_offsets_config, reader_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.topic_facts import topic_facts
@@ -50,7 +51,6 @@ from epochfence.operations.doctor_cluster_health import (
 from epochfence.operations.doctor_cluster_requirements import examine_needs
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
 from epochfence.operations.doctor_open_transactions import (
-    OpenTransaction,
     examine_held_back,
     examine_transactions,
     open_transactions,

@@ -10,10 +10,10 @@ from epochfence.errors import AccessError, UsageError
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask, failed_with
 from epochfence.log.kafka.broker_requirements import VERIFICATION, broker_faults, broker_settings
 from epochfence.log.kafka.group_requests import request_description
+from epochfence.log.kafka.open_transactions import CannotAskError, Quota, TransactionWitness
 from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import try_missing_topics
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
-from epochfence.operations.doctor_open_transactions import CannotAskError, Quota, TransactionWitness
 from epochfence.settings import Settings
 
 _NEEDED_REQUESTS = {

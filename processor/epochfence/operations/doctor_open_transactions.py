@@ -1,24 +1,14 @@
-"""Finds open transactions on the topics, and says what to do about each of them.
+"""Says what to do about each open transaction on the topics."""
 
-librdkafka's admin client cannot list them, so kafka-python does. It also asks for quotas and for the requests that the
-cluster knows. It gets the same addresses and security settings. If it does not know a setting, that is reported and no
-question is sent.
-
-A cluster hides transactional ids from clients without the right to see them. Their transactions seem to have no owner.
-"""
-
-import logging
-import uuid
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
 
 from confluent_kafka import TopicPartition
 
-from epochfence.errors import AccessError
-from epochfence.log.kafka.oauth_tokens import token_provider
-from epochfence.operations.consumer_group_lag import InputPlace, Offsets
+from epochfence.log.kafka.open_transactions import CannotAskError, OpenTransaction, TransactionWitness
+from epochfence.log.kafka.open_transactions import Quota as Quota  # these two were here up to 0.5.0
+from epochfence.log.kafka.open_transactions import security_of as security_of
+from epochfence.operations.consumer_group_lag import InputPlace, Offsets, timeouts_behind
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
@@ -29,230 +19,6 @@ _PAST_TIMEOUT_S = 20.0
 _LONGEST_S = 900.0
 """The longest transaction timeout that a cluster allows by default (transaction.max.timeout.ms)."""
 _ABORTED = frozenset({"PrepareAbort", "CompleteAbort"})
-_TIMEOUT_MS = 10_000
-_KNOWN = {
-    "security.protocol": "security_protocol",
-    "sasl.mechanism": "sasl_mechanism",
-    "sasl.mechanisms": "sasl_mechanism",
-    "sasl.username": "sasl_plain_username",
-    "sasl.password": "sasl_plain_password",
-    "ssl.ca.location": "ssl_cafile",
-    "ssl.certificate.location": "ssl_certfile",
-    "ssl.key.location": "ssl_keyfile",
-    "ssl.key.password": "ssl_password",
-    "ssl.crl.location": "ssl_crlfile",
-    "sasl.kerberos.service.name": "sasl_kerberos_service_name",
-}
-_SECURITY = ("security.", "sasl.", "ssl.")
-
-
-class OpenTransaction(NamedTuple):
-    """An open transaction on a partition. Times are in ms since 1970, by the brokers' clocks."""
-
-    topic: str
-    partition: int
-    producer_id: int
-    start_offset: int
-    transactional_id: str | None
-    """None if no coordinator knows the producer, or the right to see it is missing."""
-    since_ms: int
-    timeout_ms: int | None
-    """None without a transactional id."""
-    hanging: bool
-    """Whether its coordinator says that it has ended, or does not know it. Then no timeout will end it. False if
-    unknown."""
-    state: str = ""
-    """Its state at its coordinator, such as `CompleteCommit`. Empty without an id, or after a later transaction."""
-
-
-class Quota(NamedTuple):
-    """A quota of the cluster."""
-
-    entity: dict[str, str | None]
-    """`user`, `client-id` or `ip`, each with a name. None stands for all that have no quota of their own."""
-    limits: dict[str, float]
-
-
-class CannotAskError(Exception):
-    """The reason why transactions cannot be listed."""
-
-
-def security_of(kafka: dict[str, Any]) -> dict[str, Any]:
-    """librdkafka's security settings in the form of kafka-python. Raises CannotAskError for an unknown one."""
-    translated: dict[str, Any] = {}
-    for name, value in kafka.items():
-        if name in _KNOWN:
-            if name == "security.protocol":
-                translated[_KNOWN[name]] = value.upper()
-            else:
-                translated[_KNOWN[name]] = value
-        elif name == "ssl.endpoint.identification.algorithm":
-            translated["ssl_check_hostname"] = value == "https"
-        elif name.startswith(_SECURITY):
-            raise CannotAskError(f"{name} under [kafka] cannot be used for it")
-    return translated
-
-
-def _tokens_of(settings: Settings) -> dict[str, Any]:
-    """The setting `token_provider` in the form of kafka-python."""
-    if settings.token_provider is None:
-        return {}
-    from kafka.net.sasl.oauth import AbstractTokenProvider
-
-    provider = token_provider(settings.token_provider)
-    tokens = type("Tokens", (AbstractTokenProvider,), {"token": lambda self: provider()[0]})()
-    return {"security_protocol": "SASL_SSL", "sasl_mechanism": "OAUTHBEARER", "sasl_oauth_token_provider": tokens}
-
-
-class TransactionWitness:
-    """Lists open transactions. A context manager. Raises CannotAskError if the brokers do not answer."""
-
-    def __init__(self, settings: Settings, bootstrap: str) -> None:
-        # This import takes a tenth of a second, so only programs that need it pay for it.
-        import kafka
-        import kafka.admin
-        import kafka.errors
-
-        self._kafka: Any = kafka
-        self._error: type[Exception] = self._kafka.errors.KafkaError
-        logging.getLogger("kafka").addHandler(logging.NullHandler())
-        logging.getLogger("kafka").propagate = False
-        try:
-            self._admin = self._kafka.admin.KafkaAdminClient(
-                bootstrap_servers=bootstrap.split(","),
-                client_id="epochfence-doctor",
-                request_timeout_ms=_TIMEOUT_MS,
-                bootstrap_timeout_ms=_TIMEOUT_MS,
-                **_tokens_of(settings) | security_of(settings.kafka),
-            )
-        except (self._error, OSError, ValueError) as error:
-            raise CannotAskError(_short(error)) from None
-        self._prefix = settings.topic_prefix
-
-    def __enter__(self) -> "TransactionWitness":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        with suppress(self._error, OSError):
-            self._admin.close()
-
-    def open_on(self, places: Iterable[TopicPartition]) -> list[OpenTransaction]:
-        """The transactions that are now open on these partitions.
-
-        Raises AccessError if even the transactions of the processors are hidden.
-        """
-        asked = [self._kafka.TopicPartition(place.topic, place.partition) for place in places]
-        try:
-            producers = self._admin.describe_producers(asked)
-            if not self._may_see(f"{self._prefix}doctor"):
-                needs = f"DESCRIBE on the transactional id {self._prefix}*"
-                raise AccessError(f"the processors' transactions cannot be seen: the right {needs} is missing")
-            open_producers = [
-                (place, producer)
-                for place, state in producers.items()
-                for producer in state.active_producers
-                if producer.current_transaction_start_offset >= 0
-            ]
-            if not open_producers:
-                return []
-            named = {
-                listed.producer_id: listed.transactional_id
-                for of_broker in self._admin.list_transactions().values()
-                for listed in of_broker
-            }
-            wanted = {named[producer.producer_id] for _, producer in open_producers if producer.producer_id in named}
-            if wanted:
-                described = self._admin.describe_transactions(wanted)
-            else:
-                described = {}
-            sees_all = self._may_see(f"{uuid.uuid4()}")
-        except (self._error, OSError) as error:
-            raise CannotAskError(_short(error)) from None
-        return [_open(place, producer, named, described, sees_all) for place, producer in open_producers]
-
-    def newest_requests(self, broker: int) -> dict[int, int]:
-        """The highest version of each request that a broker knows, by the request's key."""
-        try:
-            known = self._admin.get_broker_version_data(broker).api_versions
-        except (self._error, OSError) as error:
-            raise CannotAskError(_short(error)) from None
-        return {int(key): versions[1] for key, versions in known.items()}
-
-    def has_coordinator(self) -> bool:
-        """False if the cluster says that it has no coordinator for transactions."""
-        try:
-            self._may_see(f"{self._prefix}doctor")
-        except (self._error, OSError) as error:
-            return not isinstance(error, self._kafka.errors.CoordinatorNotAvailableError)
-        return True
-
-    def quotas(self) -> list[Quota]:
-        """The quotas, if the cluster shows them to this client. That needs DESCRIBE_CONFIGS on the cluster."""
-        from kafka.protocol.admin import DescribeClientQuotasRequest
-
-        try:
-            manager = self._admin._manager  # the library has this request, but no method for it
-            answer = manager.run(manager.send, DescribeClientQuotasRequest(components=[], strict=False))
-        except (self._error, OSError, AttributeError):
-            return []
-        return [
-            Quota(
-                {part.entity_type: part.entity_name for part in entry.entity},
-                {limit.key: limit.value for limit in entry.values},
-            )
-            for entry in answer.entries or ()
-        ]
-
-    def _may_see(self, transactional_id: str) -> bool:
-        """Whether this client may see the transactional id."""
-        try:
-            self._admin.describe_transactions([transactional_id])
-        except self._kafka.errors.TransactionalIdNotFoundError:
-            return True
-        except self._kafka.errors.TransactionalIdAuthorizationFailedError:
-            return False
-        return True
-
-
-def _open(
-    place: Any, producer: Any, named: dict[int, str], described: dict[str, Any], sees_all: bool
-) -> OpenTransaction:
-    """An open transaction, from what a partition says about its producer and a coordinator about its id.
-
-    `named`: producer id -> transactional id. `sees_all`: the cluster hides no transactional id from this client.
-    """
-    transactional_id = named.get(producer.producer_id)
-    transaction = None
-    if transactional_id is not None:
-        transaction = described.get(transactional_id)
-    is_open = transaction is not None and place in transaction.topic_partitions
-    if transaction is not None and is_open:
-        since_ms = transaction.transaction_start_time_ms
-    else:
-        since_ms = producer.last_timestamp
-    # A coordinator describes only the last transaction of an id. The records may belong to an earlier one.
-    is_last = is_open or (transaction is not None and 0 <= transaction.transaction_start_time_ms < since_ms)
-    return OpenTransaction(
-        place.topic,
-        place.partition,
-        producer.producer_id,
-        producer.current_transaction_start_offset,
-        transactional_id,
-        since_ms,
-        transaction.transaction_timeout_ms if transaction is not None else None,
-        not is_open and (transactional_id is not None or sees_all),
-        transaction.state.value if transaction is not None and is_last else "",
-    )
-
-
-def _short(error: Exception) -> str:
-    said = str(error).splitlines()[0] if str(error) else ""
-    if said:
-        return f"{type(error).__name__}: {said}"
-    return type(error).__name__
-
-
-# ---- findings ------------------------------------------------------------------------------------------------------
 
 
 def open_transactions(
@@ -269,29 +35,29 @@ def open_transactions(
 def examine_transactions(
     before: list[OpenTransaction], after: list[OpenTransaction], offsets: dict[InputPlace, Offsets]
 ) -> Iterator[Diagnosis]:
-    """Find transactions that were open at both looks for a long time, or that hang."""
-    seen = {
-        (transaction.topic, transaction.partition, transaction.producer_id, transaction.start_offset)
-        for transaction in before
-        if transaction.hanging
-    }
+    """Find transactions that are open for a long time, that hold up timeouts, or that hang."""
+    seen = {_identity(transaction): transaction for transaction in before}
     now_ms = wall_clock_ms()
     for transaction in after:
         age_s = (now_ms - transaction.since_ms) / 1000
-        identity = (transaction.topic, transaction.partition, transaction.producer_id, transaction.start_offset)
+        earlier = seen.get(_identity(transaction))
         about = f"{transaction.topic}[{transaction.partition}]"
         description = _description(transaction, age_s, offsets.get((transaction.topic, transaction.partition)))
-        if transaction.hanging and identity in seen:
+        timeouts = timeouts_behind((transaction.topic, transaction.partition), offsets)
+        if timeouts is not None:
+            description += f", as does {timeouts[0]}[{timeouts[1]}]"
+        is_long = age_s > _LONG_OPEN_S or (timeouts is not None and earlier is not None)
+        if transaction.hanging and earlier is not None and earlier.hanging:
             yield Diagnosis(
                 Severity.CRITICAL,
                 DiagnosisKind.HANGING_TRANSACTION,
                 about,
                 f"{description}; {_way_out(transaction, age_s)}",
             )
-        elif transaction.timeout_ms is None and not transaction.hanging and age_s > _LONG_OPEN_S:
+        elif transaction.timeout_ms is None and not transaction.hanging and is_long:
             sentence = f"{description}; to see its owner, use a user with DESCRIBE on all transactional ids"
             yield Diagnosis(Severity.WARNING, DiagnosisKind.OPEN_TRANSACTION, about, sentence)
-        elif not transaction.hanging and age_s > _LONG_OPEN_S:
+        elif not transaction.hanging and is_long:
             timeout_s = (transaction.timeout_ms or 0) / 1000
             if age_s > timeout_s + _PAST_TIMEOUT_S:
                 severity = Severity.CRITICAL
@@ -301,6 +67,10 @@ def examine_transactions(
                 advice = "will end it: check whether its process is alive"
             sentence = f"{description}; its timeout of {timeout_s:.0f} s {advice}"
             yield Diagnosis(severity, DiagnosisKind.OPEN_TRANSACTION, about, sentence)
+
+
+def _identity(opened: OpenTransaction) -> tuple[str, int, int, int]:
+    return opened.topic, opened.partition, opened.producer_id, opened.start_offset
 
 
 def _way_out(opened: OpenTransaction, age_s: float) -> str:

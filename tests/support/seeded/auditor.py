@@ -5,6 +5,7 @@ one; of one call epochs never fall, one commit stands for ever, and after a comp
 acts on a token that no decision has released.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from epochfence.clients.outcomes import Answer, Cancelled, Committed, Compensated, Failed
@@ -96,6 +97,16 @@ class Auditor:
             self._chance.problem(f"{answer.call_id}: its planner was told {type(answer).__name__}, and it is not so")
         if isinstance(answer, Cancelled) and (last is None or last.status is not Status.CANCELLED):
             self._chance.problem(f"{answer.call_id}: its planner was told that it is cancelled, and it is not so")
+
+    def check_timely_answers(self, decisions: Iterable[Decision]) -> None:
+        """No Timeout has ended an epoch whose answer reached the broker before it."""
+        fenced_at_ms: dict[tuple[str, int | None], int] = {}
+        for decision in decisions:
+            epoch, at = (decision.call_id, decision.epoch), decision.input
+            if at.topic.endswith("timeouts") and decision.verdict is Verdict.FENCE:
+                fenced_at_ms[epoch] = at.timestamp_ms
+            elif at.topic.endswith(("results", "compensations")) and at.timestamp_ms < fenced_at_ms.get(epoch, 0):
+                self._chance.problem(f"{decision.call_id}: epoch {decision.epoch} was answered in time, and fenced")
 
     def last(self, call_id: str) -> Decision | None:
         """The last decision about the call."""

@@ -25,6 +25,8 @@ class Chance:
 
         self.has_disks = seed % 4 == 3
         """Whether closed calls lie in a store. No throw of the dice: an old seed stays the run that it was."""
+        self.sender_dice = random.Random(f"sender of {seed}") if seed % 5 == 4 else None
+        """For a sender whose open transactions hide answers, if the run has one."""
 
     def strikes(self, fault: str, probability: float, where: str = "") -> bool:
         """Whether this fault happens now."""

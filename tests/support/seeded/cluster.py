@@ -1,8 +1,10 @@
 """The cluster of a run: brokers with clocks of their own, logs, the lives of the processor, and what clients hold."""
 
 import asyncio
+import random
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from itertools import count, product
 from typing import Any, cast
 from unittest import mock
 
@@ -41,6 +43,7 @@ class SeededCluster(MemoryCluster):
         super().__init__(partitions, prefix="m.", watchdog_grace_ms=None)
         self.chance, self.auditor = chance, auditor
         self.reachable = True
+        self.is_at_rest = False
         self.restored_numbers: set[int] = set()
         """Partitions whose log somebody has believed."""
         apart = (-_HOUR_MS, 0, _HOUR_MS) if chance.dice.random() < 0.5 else (0,)
@@ -193,11 +196,27 @@ class SeededCluster(MemoryCluster):
         log = self.logs[partition_of(key, self.facts.partition_count)]
         offset = log.append(topic, key, encode_event(event), self._stamp_ms(log, topic))
         self.chance.note(f"appended {topic}[{log.number}]@{offset} {event.call_id}")
+        self._wake_owners(log)
+        return Appended(topic, log.number, offset)
+
+    async def keep_transactions_open(self, dice: random.Random) -> None:
+        """A sender that begins each transaction before it aborts the last one, also after the other faults."""
+        topics = [self.prefix + name for name in dice.sample(("results", "compensations"), dice.randint(1, 2))]
+        for number in count():
+            for log, topic in product(self.logs, topics):
+                if not self.is_at_rest:
+                    log.write(topic, f"sender-{number}", b"aborted", None, self._stamp_ms(log, topic))
+                log.mark(topic, f"sender-{number - 1}", commit=False)
+                self._wake_owners(log)
+            if self.is_at_rest:
+                return
+            await asyncio.sleep(dice.uniform(0.1, 8.0))
+
+    def _wake_owners(self, log: SeededLog) -> None:
         for lives in self._lives.values():
             for life in lives[-2:]:
                 if log.number in life.tasks:
                     life.wake.set()
-        return Appended(topic, log.number, offset)
 
     def _stamp_ms(self, log: SeededLog, topic: str) -> int:
         return self.now_ms() + self._clocks_ms[log.broker_of[topic]]

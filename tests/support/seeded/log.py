@@ -67,15 +67,22 @@ class SeededLog:
 
     @property
     def has_open(self) -> bool:
-        """Whether a last stable offset is below the high watermark."""
-        return any(self._unstable.values())
+        """Whether the last stable offset of an output is below its high watermark."""
+        return bool(self._unstable[self._facts.decisions_topic] or self._unstable[self._facts.table_topic])
+
+    def stable_end(self, topic: str) -> int:
+        """The last stable offset."""
+        return self._unstable[topic][0].record.offset if self._unstable[topic] else self._ends[topic]
 
     # ---- writing --------------------------------------------------------------------------------------------------
 
     def append(self, topic: str, key: bytes, value: bytes | None, timestamp_ms: int) -> int:
         """An input record. Returns its offset."""
         record = self._next(topic, key, value, timestamp_ms)
-        self._records[topic].append(record)
+        if self._unstable[topic]:
+            self._unstable[topic].append(_Written(record, "", committed=True))
+        else:
+            self._records[topic].append(record)
         return record.offset
 
     def _next(self, topic: str, key: bytes, value: bytes | None, timestamp_ms: int) -> LogRecord:

@@ -18,6 +18,7 @@ from unittest import mock
 
 from epochfence.clients import call_state, planner_call
 from epochfence.clients.gateway import ToolGateway
+from epochfence.engine import timeout_gate
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog
 from epochfence.log.committed_decision import CommittedDecision, decision_of
@@ -77,6 +78,10 @@ def _counts_everything(log: SeededLog, visible: list[LogRecord]) -> list[Committ
     return found
 
 
+def _moves_the_barrier(gate: Any, number: int, barrier: Any, first_undecided: int) -> None:
+    gate._barriers[number] = [barrier]
+
+
 def _newest_question(told: Any) -> Any:
     questions = [heard.event_id for heard in told if heard.event_id.startswith("run/")]
     return questions[-1] if questions else call_state.holder(told)
@@ -101,6 +106,10 @@ ROOM: dict[str, Callable[[], Any]] = {
     ),
     "a planner believes the newest question for the right to start": lambda: mock.patch.object(
         planner_call, "holder", _newest_question
+    ),
+    "a timeout passes hidden answers": lambda: mock.patch.object(timeout_gate, "awaited_inputs", return_value=()),
+    "a timeout waits for later transactions too": lambda: mock.patch.object(
+        timeout_gate.TimeoutGate, "_note_barrier", _moves_the_barrier
     ),
     "the watchdog sleeps": lambda: mock.patch.object(Watchdog, "due", return_value=[]),
 }

@@ -14,6 +14,7 @@ from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.process.assignment import GroupPlace, table_transactions
 from epochfence.engine.recovery_at_start import Recovery, TableRewrite
 from epochfence.engine.task import PartitionTask
+from epochfence.engine.timeout_gate import ANSWERS, InputEnd
 from epochfence.engine.watchdog import Watchdog, is_open, timeout_of
 from epochfence.errors import ClusterError, FencedError
 from epochfence.log.interface import TopicFacts
@@ -30,6 +31,7 @@ _LOOK_EVERY_S = 2.5
 _LONGEST_PAUSE_S = 8.0
 _LONGEST_STANDSTILL_S = 30.0
 _ASK_AGAIN_S = 0.05
+_MAX_TIMEOUT_WAIT_S = 960.0
 CHECK_AGAIN_S = 1.0
 """So long the offsets that were sent tell whose the partitions are."""
 _DECODERS = event_decoders(NoLookup())
@@ -222,8 +224,9 @@ class Life:
     def _fetch(self, task: PartitionTask) -> None:
         """What an answer of a broker holds: all of a topic's new records, some, or none yet."""
         log = self._room.logs[task.number]
+        ends = {}
         for number, topic in enumerate(self._room.facts.input_topics):
-            position, end = task.merge.position(number), log.bounds(topic).high_watermark
+            position, end = task.merge.position(number), log.stable_end(topic)
             if position < end and self._chance.strikes("fetch delayed", 0.04):
                 task.merge.doubt_end(number)
                 self.wake.set()
@@ -235,6 +238,11 @@ class Life:
                     break
             else:
                 task.merge.reached_end(number)
+                if number in ANSWERS:
+                    ends[number] = InputEnd(end, log.bounds(topic).high_watermark)
+        task.timeout_gate.update(ends, asyncio.get_running_loop().time(), _MAX_TIMEOUT_WAIT_S)
+        if task.timeout_gate.waiting_since_s is not None:
+            self._chance.counts["a timeout waits for hidden answers"] += 1
 
     def _look(self) -> None:
         loop = asyncio.get_running_loop()

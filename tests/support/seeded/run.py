@@ -111,10 +111,18 @@ class _Scene:
         self._cast()
         for name in self._works:
             self._begin(name)
+        sender = None
+        if self._chance.sender_dice is not None and type(self._cluster) is SeededCluster:
+            sender = asyncio.create_task(self._cluster.keep_transactions_open(self._chance.sender_dice))
         await self._trouble(until_s=dice.uniform(20, 60) if self._chance.is_long else dice.uniform(5, 15))
         self._chance.faults = False
         self._chance.note("the faults end")
         at_rest = await self._come_to_rest()
+        self._cluster.is_at_rest = True
+        if sender is not None:
+            await sender
+            if self._cluster.clocks_agree:
+                self._auditor.check_timely_answers(found.decision for found in self._cluster.decisions())
         if at_rest and self._cluster.void_decisions:
             await self._cluster.restart_all()
         if at_rest:

@@ -70,6 +70,27 @@ def test_a_cluster_that_does_not_answer_says_nothing_of_a_record(monkeypatch: py
         assert can_be_read(config, TopicPartition(RESULTS, 0, 7))
 
 
+def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_fetch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(fetching, "DOUBT_S", -1.0)
+    monkeypatch.setattr(fetching, "STANDSTILL_S", 1e9)
+    state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
+    facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
+    task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
+    task.merge.offer(INPUT_TOPICS.index("timeouts"), 2_000, 0, b"key", b"value")
+    inbox: Any = Inbox(Came(0), Came(1, END))
+    fetcher = Fetcher(inbox, INPUT_TOPICS, {})
+    fetcher.fetch({0: task}, 0.0, lambda: False)
+    results = INPUT_TOPICS.index(RESULTS)
+    fetcher.look_at_ends(task)
+    assert not task.merge.has_end(results), "also after the record that waits"
+    task.merge.records(results).clear()
+    for reported, believed in ((2, 2), (9, 9), (-1, 9), (1, 9)):
+        inbox.get_watermark_offsets = lambda *_, end=reported, **__: (0, end)
+        assert fetcher.look_at_ends(task)[results] == (1, believed)
+
+
 def test_undecided_records_are_those_that_wait_and_those_that_are_not_fetched_yet() -> None:
     state = TaskState(Partition(Parameters()), RunningChain(), [0, 2, 0, 1])
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)

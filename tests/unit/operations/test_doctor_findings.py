@@ -7,17 +7,17 @@ from unittest import mock
 import pytest
 from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMetadata, TopicMetadata
 
+from epochfence.log.kafka.open_transactions import (
+    CannotAskError,
+    OpenTransaction,
+    _open,
+    security_of,
+)
 from epochfence.operations.consumer_group_lag import Offsets
 from epochfence.operations.doctor import _not_ready
 from epochfence.operations.doctor_cluster_health import _copies, _internal_topics
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Examination, Severity
-from epochfence.operations.doctor_open_transactions import (
-    CannotAskError,
-    OpenTransaction,
-    _open,
-    examine_transactions,
-    security_of,
-)
+from epochfence.operations.doctor_open_transactions import examine_transactions
 from epochfence.settings import Settings
 
 

@@ -68,7 +68,7 @@ THIRD_PARTY = {
     # confluent_kafka: murmur2, and the client of a registry. librt, mypy_extensions: of machine code.
     "protocol": {"mypy_extensions"},
     "wire": {"fastavro", "confluent_kafka", "librt", "mypy_extensions"},
-    "log": {"confluent_kafka", "pydantic", "yaml"},
+    "log": {"confluent_kafka", "kafka", "pydantic", "yaml"},
     # kafka: the requests about transactions that librdkafka has not.
     "broker": {"confluent_kafka", "kafka"},
     # rocksdict: only where a table is larger than memory (`epochfence[store]`).

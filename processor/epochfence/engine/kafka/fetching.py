@@ -4,19 +4,20 @@ An input is at its end if the merge need not wait for it (protocol, *Merge order
 only for its moment. Later records may exist that were not fetched yet. So an end is believed only while both are true:
 
 1. The high watermark of the last fetch shows no later record. If it does, the merge waits for the record, but at most
-   for DOUBT_S, because an open transaction looks the same.
+   for DOUBT_S, because an open transaction looks the same. After that only Timeouts wait (timeout_gate.py).
 2. The process did not stand still. After a pause every input may have new records. So all ends are asked for again.
 """
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from confluent_kafka import Consumer, KafkaException, Message, TopicPartition
 
 from epochfence.engine.kafka.consumer_errors import PartitionFaultError, fetch_fault, is_end_of_partition
 from epochfence.engine.task import PartitionTask
+from epochfence.engine.timeout_gate import ANSWERS, TIMEOUTS, InputEnd
 from epochfence.errors import ClusterError
 from epochfence.log.kafka.errors import passes_by_itself
 from epochfence.log.kafka.options import open_client
@@ -27,6 +28,8 @@ log = Log()
 
 DOUBT_S: Final = 1.0
 """How long the merge waits for a record that only the high watermark shows, after the input was at its end."""
+_ANSWER_DOUBT_S: Final = 0.1
+"""The same for an answer, if the consumer has nothing left to deliver. A Timeout waits longer by itself."""
 STANDSTILL_S: Final = 1.0
 """If a fetch returns so much later than the one before, no end is believed. It is far above any `patience_s`."""
 _BATCH: Final = 4_000
@@ -50,7 +53,16 @@ Here = tuple[int, int]
 class _DoubtedEnd:
     """An end that the high watermark contradicts."""
 
-    high_watermark: int
+    position: int
+    since_s: float
+
+
+class HiddenInput(NamedTuple):
+    """An input whose records from `offset` on have not arrived since `since_s`, in monotonic seconds."""
+
+    topic: str
+    partition: int
+    offset: int
     since_s: float
 
 
@@ -109,11 +121,15 @@ class Fetcher:
         self._stopped: set[int] = set()
         self._ends: dict[Here, int] = {}
         """The offset of each end-of-partition event."""
+        self._high_watermarks: dict[Here, int] = {}
         self._doubts: dict[Here, _DoubtedEnd] = {}
         self._untold_since_s: dict[Here, float] = {}
         """When the end was asked for after a pause, for inputs without an answer yet."""
         self._waiting_since_s: dict[Here, float] = {}
         """Since when the high watermark shows records that do not arrive."""
+        self._hidden: dict[Here, HiddenInput] = {}
+        self._drained_at_s = 0.0
+        """When the consumer last had no more records to deliver."""
         self._fetched_at_s = time.monotonic()
 
     def fetch(self, tasks: Tasks, patience_s: float, assigned: Callable[[], bool], may_block: bool = True) -> int:
@@ -126,6 +142,8 @@ class Fetcher:
         fetched = self._fetch(tasks, patience_s, assigned, may_block)
         now_s, before_s = time.monotonic(), self._fetched_at_s
         self._fetched_at_s = now_s
+        if fetched < _BATCH:
+            self._drained_at_s = now_s
         if now_s - before_s > STANDSTILL_S:
             self._ask_for_every_end(tasks)
         return fetched
@@ -183,6 +201,7 @@ class Fetcher:
                         continue  # it is not the end of what will be read again
                     self._ends[number, partition] = message.offset() or 0
                     self._untold_since_s.pop((number, partition), None)
+                    self._waiting_since_s.pop((number, partition), None)
                     task.merge.reached_end(number)
             elif task is not None:
                 number = self._number_of[message.topic() or ""]
@@ -210,45 +229,72 @@ class Fetcher:
 
     # ---- ends -----------------------------------------------------------------------------------------------------
 
-    def look_at_ends(self, task: PartitionTask) -> None:
-        """Check the ends of a partition's empty inputs against the high watermark of their last fetch.
+    def look_at_ends(self, task: PartitionTask) -> dict[int, InputEnd]:
+        """Check the ends of a partition's inputs against the high watermark of their last fetch.
 
-        Raises PartitionFaultError if there are records that never arrive. librdkafka cannot read such a batch, and it
-        must not be skipped.
+        Returns the ends for its TimeoutGate. Raises PartitionFaultError if there are records that never arrive.
+        librdkafka cannot read such a batch, and it must not be skipped.
         """
         now_s = time.monotonic()
+        has_timeouts = bool(task.merge.records(TIMEOUTS))
+        ends: dict[int, InputEnd] = {}
         for number in range(len(self._topics)):
             here = (number, task.number)
-            if task.merge.buffered(number)[0]:
+            if task.merge.records(number):
                 self._waiting_since_s.pop(here, None)
-                self._doubts.pop(here, None)
-                continue
+                if not task.merge.has_end(number):
+                    continue
             if now_s - self._untold_since_s.get(here, -_UNTOLD_S) < _UNTOLD_S:
                 continue  # the known high watermark is older than the pause
-            high_watermark = self._consumer.get_watermark_offsets(self._partition(here), cached=True)[1]
+            high_watermark = self._high_watermark(here)
             known = self._known(task, number)
-            if high_watermark <= known:
+            if high_watermark > known:
+                self._refuse_to_wait_for_ever(here, known, now_s)
+                self._doubt_end(task, here, now_s)
+            else:
                 self._waiting_since_s.pop(here, None)
+                self._doubts.pop(here, None)
                 if task.merge.position(number) == high_watermark:
                     task.merge.reached_end(number)
-                continue
-            self._refuse_to_wait_for_ever(here, known, now_s)
-            if task.merge.is_at_end(number):
-                if self._is_doubtful(here, high_watermark, now_s):
-                    task.merge.doubt_end(number)
-            elif self._has_doubted_enough(here, now_s):
+            if has_timeouts and number in ANSWERS and task.merge.has_end(number):
+                ends[number] = InputEnd(known, high_watermark)
+        return ends
+
+    def _high_watermark(self, here: Here) -> int:
+        """The highest that a fetch has reported. A failed fetch reports -1, and a new leader may report an old one."""
+        reported: int = self._consumer.get_watermark_offsets(self._partition(here), cached=True)[1]
+        highest = self._high_watermarks[here] = max(reported, self._high_watermarks.get(here, -1))
+        return highest
+
+    def _doubt_end(self, task: PartitionTask, here: Here, now_s: float) -> None:
+        """Let the merge wait once for the record that the high watermark shows, however many more follow it."""
+        number = here[0]
+        doubt = self._doubt_about(task, here)
+        if doubt is not None:
+            is_hidden_answer = number in ANSWERS and self._drained_at_s - doubt.since_s > _ANSWER_DOUBT_S
+            if is_hidden_answer or now_s - doubt.since_s > DOUBT_S:
                 task.merge.reached_end(number)
+        elif task.merge.has_end(number):
+            self._doubts[here] = _DoubtedEnd(task.merge.position(number), now_s)
+            task.merge.doubt_end(number)
 
-    def _is_doubtful(self, here: Here, high_watermark: int, now_s: float) -> bool:
+    def _doubt_about(self, task: PartitionTask, here: Here) -> _DoubtedEnd | None:
+        """The doubt about an input's end, unless a record has arrived since."""
         doubt = self._doubts.get(here)
-        if doubt is not None and doubt.high_watermark == high_watermark:
-            return False  # it has waited already: a transaction is open there
-        self._doubts[here] = _DoubtedEnd(high_watermark, now_s)
-        return True
+        return doubt if doubt is not None and doubt.position == task.merge.position(here[0]) else None
 
-    def _has_doubted_enough(self, here: Here, now_s: float) -> bool:
-        doubt = self._doubts.get(here)
-        return doubt is not None and now_s - doubt.since_s > DOUBT_S
+    def hidden_inputs(self, tasks: Tasks) -> list[HiddenInput]:
+        """The inputs whose high watermark shows records after their end. A time counts from the first such call."""
+        hidden: dict[Here, HiddenInput] = {}
+        for here in self._doubts:
+            number, task = here[0], tasks[here[1]]
+            if self._doubt_about(task, here) is None:
+                continue
+            found = HiddenInput(self._topics[number], task.number, self._known(task, number), time.monotonic())
+            before = self._hidden.get(here, found)
+            hidden[here] = before if before.offset == found.offset else found
+        self._hidden = hidden
+        return list(hidden.values())
 
     def _refuse_to_wait_for_ever(self, here: Here, known: int, now_s: float) -> None:
         """Raise PartitionFaultError if records from offset `known` on have not arrived for too long."""
@@ -302,7 +348,7 @@ class Fetcher:
 
         Any other input is in a backlog or not fetched yet. Asking it again would only drop what was read ahead.
         """
-        if task.merge.has_end(here[0]) or here in self._doubts:
+        if task.merge.has_end(here[0]) or self._doubt_about(task, here) is not None:
             return True
         high_watermark: int = self._consumer.get_watermark_offsets(self._partition(here), cached=True)[1]
         return task.merge.position(here[0]) == high_watermark
@@ -352,12 +398,15 @@ class Fetcher:
 
     # ---- what happened to the partitions --------------------------------------------------------------------------
 
-    def arrived(self) -> None:
-        """Forget all ends after an assignment."""
+    def arrived(self, partitions: Iterable[int] = ()) -> None:
+        """Forget all ends after an assignment. The consumer may still have high watermarks from before it."""
         self._paused.clear()
         self._stopped.clear()
         self._hearing = Hearing()
         self._forget_ends()
+        for partition in partitions:
+            for number in range(len(self._topics)):
+                self._untold_since_s[number, partition] = self._fetched_at_s
 
     def rewound(self, number: int) -> None:
         """The partition is fetched again from its last commit, and its merge is empty."""
@@ -372,6 +421,7 @@ class Fetcher:
 
     def _forget_ends(self) -> None:
         self._ends.clear()
+        self._high_watermarks.clear()
         self._doubts.clear()
         self._untold_since_s.clear()
         self._waiting_since_s.clear()

@@ -50,6 +50,17 @@ class _Look(NamedTuple):
     oldest_open_since_ms: int | None
     blocked: bool
     needing_a_person: Mapping[str, int]
+    timeout_waits_since_s: float | None
+
+
+class BlockingProducer(NamedTuple):
+    """The producer whose open transaction hides an input. An id is empty if the cluster does not name it."""
+
+    topic: str
+    partition: int
+    producer_id: str
+    transactional_id: str
+    since_s: float
 
 
 class Metrics(Collector):
@@ -62,6 +73,8 @@ class Metrics(Collector):
         self._rejected = Counter[str](dict.fromkeys(SENDER_FAULTS, 0))
         """Each reason begins at 0, because Prometheus sees no increase in the first sample of a series."""
         self.stray_offsets = 0
+        self.blocking_producers: list[BlockingProducer] = []
+        self.expired_timeout_waits = 0
         self._double_compensations = 0
         self._orphaned_effects = 0
         self._doubts_ended = Counter(dict.fromkeys(DoubtEnd, 0))
@@ -181,6 +194,7 @@ class Metrics(Collector):
                 counts.oldest_open_since_ms(),
                 tasks[number].blocked_by is not None,
                 _labels(counts.needing_a_person()),
+                tasks[number].timeout_gate.waiting_since_s,
             )
             for number, counts in self._counts_of.items()
             if number in tasks
@@ -222,6 +236,7 @@ class Metrics(Collector):
             yield from self._counters()
             yield from self._partition_gauges()
             yield from self._lag()
+            yield from self._open_transactions()
         halted = self.health.halted_partitions
         text = "Partitions that this worker no longer decides."
         yield GaugeMetricFamily("epochfence_halted_partitions", text, sum(halted.values()))
@@ -275,6 +290,7 @@ class Metrics(Collector):
             ("fallback_events", "Committed decisions that the fold has made, and not the fused path.", self._fell_back),
             ("aborted_transactions", "Transactions that were aborted and decided again.", self._aborted),
             ("watchdog_timeouts", "Timeouts that the watchdog has sent.", self._watchdog_timeouts),
+            ("expired_timeout_waits", "Timeouts that have waited for max_timeout_wait_ms.", self.expired_timeout_waits),
         ):
             yield CounterMetricFamily(f"epochfence_{name}", text, count)
 
@@ -299,6 +315,20 @@ class Metrics(Collector):
         for number, done in sorted(self._restore.items()):
             restore.add_metric([str(number)], done)
         yield from (calls, open_, unsettled, escalated, age, blocked, restore)
+
+    def _open_transactions(self) -> Iterator[Metric]:
+        now_s = time.monotonic()
+        blocking = GaugeMetricFamily(
+            "epochfence_open_transaction_seconds",
+            "How long a sender's open transaction has hidden the records of an input.",
+            labels=("topic", "partition", "producer_id", "transactional_id"),
+        )
+        for topic, number, producer_id, transactional_id, since_s in self.blocking_producers:
+            blocking.add_metric([topic, str(number), producer_id, transactional_id], now_s - since_s)
+        waits = _gauge("timeout_wait_seconds", "How long the oldest Timeout has waited for hidden answers, or 0.")
+        for number, look in sorted(self._looks.items()):
+            waits.add_metric([str(number)], now_s - (look.timeout_waits_since_s or now_s))
+        yield from (blocking, waits)
 
     def _lag(self) -> Iterator[Metric]:
         lag = GaugeMetricFamily(

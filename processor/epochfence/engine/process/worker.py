@@ -40,6 +40,7 @@ from epochfence.engine.process.assignment import Restorer, group_offsets
 from epochfence.engine.process.extra_partition_watch import StrayWatch
 from epochfence.engine.process.health import Health
 from epochfence.engine.process.metrics import Metrics
+from epochfence.engine.process.open_transaction_watch import OpenTransactionWatch
 from epochfence.engine.process.supervisor import Duty
 from epochfence.engine.process.watchdog_sender import open_watchdogs
 from epochfence.engine.rejection_log import RejectionLog
@@ -248,6 +249,8 @@ class Worker:
         )
         self._rejections = RejectionLog(self._facts.partition_count)
         self._stray_watch = StrayWatch(admin, self._facts, metrics)
+        self._transaction_watch = OpenTransactionWatch(settings, bootstrap, metrics)
+        self._max_timeout_wait_s = settings.max_timeout_wait_ms / 1000
         self._restorer = self._open_restorer(settings, admin, reader)
 
     def _open_restorer(self, settings: Settings, admin: AdminClient, reader: dict[str, Any]) -> Restorer:
@@ -284,6 +287,7 @@ class Worker:
         try:
             self._overseer.start()
             self._stray_watch.start()
+            self._transaction_watch.start()
             self._transactions.start()
             log.info("joining", slot=self._slot, partitions=self._facts.partition_count, hot_path=hot_path())
             self._consumer.subscribe(
@@ -334,6 +338,7 @@ class Worker:
         """
         self._tasks, self._doubtful, self._is_closing = {}, set(), True
         self._stray_watch.stop()
+        self._transaction_watch.stop()
         self._snapshot_restores.stop()
         self._transactions.hurry(self._give_up_s)
         self._transactions.leave()
@@ -356,6 +361,7 @@ class Worker:
                 self._metrics.watchdog_asked(self._watchdogs.look(self._tasks))
             if self._metrics.is_look_due():
                 self._rejections.write_due()
+                self._transaction_watch.hidden = self._fetcher.hidden_inputs(self._tasks)
                 self._metrics.look(self._tasks, self._fetcher.decided_to(self._tasks))
         except TransactionAbortedError as error:
             self._take_back(str(error))
@@ -401,7 +407,7 @@ class Worker:
             return min(pause_s, _IDLE_POLL_S)
         # The end-of-partition event comes a moment after an input's last record. Poll sooner, because the other inputs
         # wait for it.
-        if any(task.merge.has_records() for task in self._tasks.values()):
+        if any(task.merge.has_free_records() for task in self._tasks.values()):
             return _WAITING_POLL_S
         return TABLE_QUIET_S if self._table_pace.is_behind else _IDLE_POLL_S
 
@@ -438,7 +444,10 @@ class Worker:
         return tasks[self._turn :] + tasks[: self._turn]
 
     def _decide_task(self, task: PartitionTask, now_ms: int) -> int:
-        self._fetcher.look_at_ends(task)
+        ends = self._fetcher.look_at_ends(task)
+        if expired := task.timeout_gate.update(ends, time.monotonic(), self._max_timeout_wait_s):
+            self._metrics.expired_timeout_waits += expired
+            log.error("timeouts stop waiting for an open transaction", partition=task.number, timeouts=expired)
         decided = task.decide(_DECIDE_BATCH, now_ms, self._sink, self._transactions.room_bytes)
         if task.blocked_by is not None:
             log.warning("waiting for a schema", partition=task.number, why=str(task.blocked_by))
@@ -610,7 +619,7 @@ class Worker:
                 consumer.pause(assigned)
             self._group = consumer.consumer_group_metadata()
             self._membership.joined()
-            self._fetcher.arrived()
+            self._fetcher.arrived(self._tasks)
             self._metrics.arrived(self._tasks.values())
             if self._watchdogs is not None:
                 self._watchdogs.arrived(self._tasks.values())

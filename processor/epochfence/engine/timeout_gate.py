@@ -1,0 +1,122 @@
+"""Holds a Timeout back until the answers that the broker had before it are fetched (protocol, *Merge order*).
+
+A sender's open transaction hides all later records of its partition, also those of other senders. Only the high
+watermark shows them. So a Timeout waits for the high watermark *as it was when the Timeout was first seen*. Later
+transactions begin above it, and a sender that always has one open cannot starve the Timeout.
+
+The other inputs go on. Later records of `timeouts` wait too, because each input is decided in the order of its offsets.
+Nothing is stored: a waiting Timeout is an undecided input, and the partition's next owner waits for it again.
+"""
+
+from bisect import bisect_right
+from collections.abc import Mapping
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from epochfence.engine.merge import InputRecord, Merge
+from epochfence.errors import ClusterError
+from epochfence.protocol.conventions.questions import NO_INCARNATION
+from epochfence.protocol.events import Event, Timeout
+from epochfence.wire.codec import EventDecoder
+from epochfence.wire.schemas import INPUT_TOPICS
+
+TIMEOUTS: Final[int] = INPUT_TOPICS.index("timeouts")
+RESULTS: Final[int] = INPUT_TOPICS.index("results")
+ANSWERS: Final[tuple[int, ...]] = (RESULTS, INPUT_TOPICS.index("compensations"))
+_TIMEOUTS_TO: Final = attrgetter("timeouts_to")
+
+
+class InputEnd(NamedTuple):
+    """The end of an input that the merge does not wait for. The records between the two offsets are hidden."""
+
+    fetched_to: int
+    high_watermark: int
+
+
+class _Barrier(NamedTuple):
+    """An input's high watermark when the Timeouts before the offset `timeouts_to` were first seen."""
+
+    timeouts_to: int
+    high_watermark: int
+    seen_s: float
+
+
+def awaited_inputs(event: Event | None) -> tuple[int, ...]:
+    """The inputs that can answer the epoch that this event asks to end. A question ends none."""
+    if not isinstance(event, Timeout) or event.incarnation == NO_INCARNATION:
+        return ()
+    return (RESULTS,) if event.epoch == 1 else ANSWERS
+
+
+def may_hide_earlier_answer(*, timeout_at_ms: int, barrier: int, fetched_to: int, newest_fetched_ms: int) -> bool:
+    """Whether an input may have a record that is not fetched yet and precedes a Timeout in merge order."""
+    return fetched_to < barrier and newest_fetched_ms <= timeout_at_ms
+
+
+class TimeoutGate:
+    """The gate of one partition. `decode` reads its `timeouts`. Times in seconds are monotonic."""
+
+    def __init__(self, merge: Merge, decode: EventDecoder) -> None:
+        self._merge = merge
+        self._decode = decode
+        self._barriers: dict[int, list[_Barrier]] = {}
+        self._decoded_offset = -1
+        self._awaited: tuple[int, ...] = ()
+        self._expired_offset = -1
+        self.waiting_since_s: float | None = None
+        """When the first Timeout that is held was seen."""
+
+    def update(self, ends: Mapping[int, InputEnd], now_s: float, max_wait_s: float) -> int:
+        """Tell the merge which Timeouts to hold. Returns how many have just stopped waiting because of `max_wait_s`.
+
+        `ends` has each of ANSWERS that the merge does not wait for.
+        """
+        self._merge.hold_from(TIMEOUTS, None)
+        self.waiting_since_s = None
+        timeouts = self._merge.records(TIMEOUTS)
+        hiding = {number: end for number, end in ends.items() if end.fetched_to < end.high_watermark}
+        if not timeouts or not hiding:
+            return 0
+        for number, end in ends.items():
+            self._note_barrier(number, _Barrier(timeouts[-1].offset + 1, end.high_watermark, now_s), timeouts[0].offset)
+        expired = 0
+        for timeout in timeouts:
+            since_s = self._waits_since_s(timeout, hiding) if timeout.offset > self._expired_offset else None
+            if since_s is None:
+                continue
+            if now_s - since_s < max_wait_s:
+                self._merge.hold_from(TIMEOUTS, timeout.offset)
+                self.waiting_since_s = since_s
+                break
+            self._expired_offset = timeout.offset
+            expired += 1
+        return expired
+
+    def _note_barrier(self, number: int, barrier: _Barrier, first_undecided: int) -> None:
+        barriers = self._barriers.setdefault(number, [])
+        del barriers[: bisect_right(barriers, first_undecided, key=_TIMEOUTS_TO)]
+        if not barriers or barriers[-1].timeouts_to < barrier.timeouts_to:
+            barriers.append(barrier)
+
+    def _waits_since_s(self, timeout: InputRecord, hiding: dict[int, InputEnd]) -> float | None:
+        for number, end in hiding.items():
+            barriers = self._barriers[number]
+            barrier = barriers[bisect_right(barriers, timeout.offset, key=_TIMEOUTS_TO)]
+            may_hide = may_hide_earlier_answer(
+                timeout_at_ms=timeout.timestamp_ms,
+                barrier=barrier.high_watermark,
+                fetched_to=end.fetched_to,
+                newest_fetched_ms=self._merge.newest_ms(number),
+            )
+            if may_hide and number in self._awaited_by(timeout):
+                return barrier.seen_s
+        return None
+
+    def _awaited_by(self, timeout: InputRecord) -> tuple[int, ...]:
+        if timeout.offset != self._decoded_offset:
+            self._decoded_offset = timeout.offset
+            try:
+                self._awaited = awaited_inputs(self._decode(timeout.key, timeout.value))
+            except ClusterError:  # the source of its schema does not answer
+                self._awaited = ANSWERS
+        return self._awaited
