@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import typer
 
-from epochfence.cli.main import VERBS, app
+from epochfence.cli.main import GROUPS, VERBS, app
 from epochfence.operations import resolving
 from tests.support.processes.verbs import command_line, environment
 
@@ -64,6 +64,15 @@ def test_a_deciding_process_does_not_import_the_other_verbs(module: str) -> None
     modules = said(f"import sys, epochfence.{module}; print(*sys.modules)").split()
     others = tuple(f"{name}." for name in UNNEEDED["run"] if name not in OF_A_WORKER)
     assert [name for name in modules if f"{name}.".startswith(others)] == []
+
+
+def test_the_list_of_subcommands_imports_none_and_has_their_own_summaries() -> None:
+    program = "from epochfence.cli.main import app; app(['--help'], standalone_mode=False)"
+    modules = said(f"import sys; {program}; print(*sys.modules)").split()
+    assert [verb for verb in VERBS if f"epochfence.cli.{verb}" in modules] == []
+    commands = typer.main.get_command(app)
+    for verb, group in VERBS.items():
+        assert GROUPS[group][verb] == commands.get_command(None, verb).help.partition("\n\n")[0]
 
 
 def test_the_garbage_collector_is_on_again_while_a_verb_runs() -> None:

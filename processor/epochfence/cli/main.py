@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
 from epochfence import __version__
@@ -28,15 +28,52 @@ from epochfence.text.input import CONFIG_VARIABLE, at_home
 from epochfence.text.printable import printable
 
 GROUPS = {
-    "Inspect calls": ("table", "audit", "console", "watch"),
-    "Act on calls": ("resolve", "undo"),
-    "Fence an MCP server": ("mcp",),
-    "Set up and check the system": ("doctor", "broker", "topics", "run"),
-    "Maintain the log": ("archive", "import", "compact", "repair"),
-    "Connect other programs": ("send", "decisions", "publish"),
-    "Try the protocol": ("demo", "simulate", "fold", "explore"),
+    "Inspect calls": {
+        "table": "Print the current state of each retained call.",
+        "audit": "Verify the log, and find out what happened. Read-only.",
+        "console": "Serve a web dashboard: escalated calls, counts by tool, search, conversations and timelines.",
+        "watch": "Send an alert for each escalated call, with its tool, conversation, cause and the command "
+        "that resolves it.",
+    },
+    "Act on calls": {
+        "resolve": "Resolve escalated calls (`needs a person`): retry the undo, or record that the effect is "
+        "gone or stays.",
+        "undo": "Roll back calls in any state, including successful ones, newest first.",
+    },
+    "Fence an MCP server": {
+        "mcp": "Fence the tools of an MCP server.",
+    },
+    "Set up and check the system": {
+        "doctor": "Diagnose the cluster, topics, processor and calls, and suggest remedies.",
+        "broker": "A single-node Apache Kafka for this machine.",
+        "topics": "Create, check or print the topics, and print the ACLs of each role.",
+        "run": "Run the processor: it reads every event and writes one decision for each, until SIGTERM or Ctrl-C.",
+    },
+    "Maintain the log": {
+        "archive": "Move old calls to an archive directory to shrink the log. Their keys no longer deduplicate.",
+        "import": "Restore a full export into a new file or empty topics.",
+        "compact": "Migrate a 0.2.0 file log to the compact format. No record is lost, but 0.2.0 can no "
+        "longer open it.",
+        "repair": "Diagnose a partition on which the processor cannot start, and repair it with --apply.",
+    },
+    "Connect other programs": {
+        "send": "Produce events from JSON Lines on standard input.",
+        "decisions": "Print the committed decisions, oldest first.",
+        "publish": "Write a record to the topic `outcomes` for each call that has ended or changed, until "
+        "SIGTERM or Ctrl-C.",
+    },
+    "Try the protocol": {
+        "demo": "Show a ghost write on a real broker, without the fence and with it, and prove the result "
+        "from the log.",
+        "simulate": "Run traces of events through the protocol, and check its properties. No broker is needed.",
+        "fold": "Read events from standard input, and print the decision on each. No broker is needed.",
+        "explore": "Model-check the protocol: explore every interleaving of one call's events, up to a bound.",
+    },
 }
-"""The reader's job -> its subcommands. The help and docs/reference/cli.md have this order, everyday jobs first."""
+"""The reader's job -> its subcommands, each with the first line of its help, so that `--help` imports none of them.
+
+The help and docs/reference/cli.md have this order, everyday jobs first.
+"""
 VERBS = {verb: group for group, verbs in GROUPS.items() for verb in verbs}
 """Subcommand -> its group. The subcommand's module in this package has the same name."""
 
@@ -127,6 +164,15 @@ class _Verbs(TyperGroup):
     Newer releases of Typer contain their own click, so no type name fits all releases.
     """
 
+    _is_listing = False
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        self._is_listing = True
+        try:
+            super().format_help(ctx, formatter)
+        finally:
+            self._is_listing = False
+
     def get_help_option(self, ctx: Any) -> Any:
         option = super().get_help_option(ctx)
         if option is not None:
@@ -139,11 +185,14 @@ class _Verbs(TyperGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name not in VERBS:
             return None
+        group = VERBS[cmd_name]
+        if self._is_listing:
+            return TyperCommand(cmd_name, help=GROUPS[group][cmd_name], rich_help_panel=group)
         verb = typer.Typer()
         import_module(f"epochfence.cli.{cmd_name}").register(verb)
         _finish(verb)
         command = _without_types_of_flags(get_group(verb).commands[cmd_name])
-        command.rich_help_panel = VERBS[cmd_name]
+        command.rich_help_panel = group
         return command
 
 
@@ -197,6 +246,7 @@ def main() -> None:
     except EpochfenceError as error:
         failure = error
     finally:
+        _leave_to_the_end()  # `--help` has not come to `_root`
         gc.enable()
     failure = failure or finished()
     if failure is not None:

@@ -123,7 +123,9 @@ def test_help_says_what_the_page_says(words: str) -> None:
 def test_the_first_help_lists_each_verb_under_its_group() -> None:
     shown = CliRunner().invoke(app, ["--help"], env={"COLUMNS": "2000"}).output
     panels = re.findall(r"╭─ (.*?) ─.*?\n(.*?)╰", shown, re.DOTALL)[1:]  # the first has the options
-    assert [(title, tuple(re.findall(r"^│ (\S+)", rows, re.MULTILINE))) for title, rows in panels] == [*GROUPS.items()]
+    assert [(title, tuple(re.findall(r"^│ (\S+)", rows, re.MULTILINE))) for title, rows in panels] == [
+        (group, tuple(verbs)) for group, verbs in GROUPS.items()
+    ]
 
 
 def test_the_first_help_shows_no_value_for_a_flag() -> None:
