@@ -18,7 +18,8 @@ class ReadBarrier:
 
     def __init__(self, ask_for_ends: Callable[[], Awaitable[Mapping[int, int]]]) -> None:
         self._ask_for_ends = ask_for_ends
-        self._asking = asyncio.Lock()
+        self._request_ended: asyncio.Event | None = None
+        """Set at the end of the open request. It wakes all callers at once, so their events stay in one batch."""
         self._requests = 0
         self._answered_request = 0
         self._ends: Mapping[int, int] = {}
@@ -42,17 +43,28 @@ class ReadBarrier:
     async def wait(self) -> None:
         """Take both steps. Raises ClusterError if the log does not answer, and ConnectionClosedError."""
         earlier_requests = self._requests
-        async with self._asking:
-            if self._answered_request <= earlier_requests:
-                self._requests += 1
-                self._ends = await self._ask_for_ends()
-                self._answered_request = self._requests
+        while self._answered_request <= earlier_requests:
+            if self._request_ended is None:
+                await self._ask()
+            else:
+                await self._request_ended.wait()
         ends = self._ends
         while not self._has_reached(ends):
             if self._is_closed:
                 raise ConnectionClosedError
             self._moved.clear()
             await self._moved.wait()
+
+    async def _ask(self) -> None:
+        """Send a request. If it fails or is cancelled, the next caller sends its own."""
+        self._requests += 1
+        self._request_ended = asyncio.Event()
+        try:
+            self._ends = await self._ask_for_ends()
+            self._answered_request = self._requests
+        finally:
+            self._request_ended.set()
+            self._request_ended = None
 
     def _has_reached(self, ends: Mapping[int, int]) -> bool:
         return self._has_caught_up and all(self._read_to.get(number, 0) >= end for number, end in ends.items())
