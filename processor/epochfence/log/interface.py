@@ -5,8 +5,15 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from epochfence.errors import UsageError
 
+BESIDE_BODIES_BYTES = 128 << 10
+"""The room that a record has for ids, names and labels."""
 INPUT_MESSAGE_MAX_BYTES = 1 << 20
 """Largest record of an input topic, as in topics/*.yaml."""
+
+
+def decision_message_bytes(max_body_bytes: int) -> int:
+    """The room for a decision or a row of the table, which hold up to three bodies."""
+    return BESIDE_BODIES_BYTES + 3 * max_body_bytes
 
 
 class TooLargeError(UsageError):

@@ -8,11 +8,12 @@ import yaml
 from pydantic import BaseModel, ConfigDict, Field
 
 from epochfence.errors import UsageError
-from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
+from epochfence.log.interface import BESIDE_BODIES_BYTES, INPUT_MESSAGE_MAX_BYTES, decision_message_bytes
 from epochfence.wire.data_files import outcomes_topic_text, topic_texts
 from epochfence.wire.schemas import INPUT_TOPICS
 
 __all__ = [
+    "BESIDE_BODIES_BYTES",
     "CALL_TOPICS",
     "DECISIONS",
     "EPOCH_TABLE",
@@ -46,15 +47,12 @@ Role = Literal[
     "archiver",
 ]
 
-BESIDE_BODIES_BYTES = 128 << 10
-"""The room that a record has for ids, names and labels."""
-
 
 def needed_message_bytes(max_body_bytes: int, name: str = DECISIONS) -> int:
     """The smallest max.message.bytes with which a topic can hold bodies of this size."""
     if name in INPUT_TOPICS:
         return min(INPUT_MESSAGE_MAX_BYTES, max_body_bytes + 2 * BESIDE_BODIES_BYTES)
-    return BESIDE_BODIES_BYTES + (3 * max_body_bytes if name in (DECISIONS, EPOCH_TABLE) else BESIDE_BODIES_BYTES)
+    return decision_message_bytes(max_body_bytes) if name in (DECISIONS, EPOCH_TABLE) else 2 * BESIDE_BODIES_BYTES
 
 
 class _TopicFilePart(BaseModel):
