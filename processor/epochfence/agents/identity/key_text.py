@@ -2,6 +2,8 @@
 
 import hashlib
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
@@ -22,8 +24,15 @@ Field = tuple[str, str]
 """(name of a class, name of its field)."""
 
 
+Digests = dict[tuple[str, str], str]
+KNOWN_DIGESTS: ContextVar[Digests] = ContextVar("epochfence_known_digests")
+"""The digests that a thread has computed for the current call, by text and salt."""
+
+
 def slow_digest(text: str, salt: str) -> str:
     """A digest that takes about 10 ms, so that a card's number cannot be found by trying all in a short time."""
+    with suppress(LookupError):
+        return KNOWN_DIGESTS.get()[text, salt]
     encoded = text.encode(errors="surrogatepass")
     return hashlib.scrypt(encoded, salt=salt.encode(), n=4096, r=8, p=1, dklen=16).hex()
 
