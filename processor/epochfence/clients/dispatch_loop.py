@@ -26,6 +26,7 @@ from epochfence.clients.connections.interface import (
     require_right_to_write,
 )
 from epochfence.clients.connections.log_reader import reader_of
+from epochfence.clients.connections.outage import outage_of
 from epochfence.clients.due_dispatches import DueDispatches, QueuedDispatch
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.journal.grouped import Grouped as Grouped
@@ -73,6 +74,7 @@ class DispatchLoop(ABC):
         must_be_text(name=name)
         self.name = name
         self._connection = connection
+        self._outage = outage_of(connection)
         self._open = OpenDispatches(wanted)
         self._queue: list[QueuedDispatch] = []
         """A heap of the dispatches that wait for their time."""
@@ -184,6 +186,11 @@ class DispatchLoop(ABC):
         if self._block_task is not None and not self._block_task.done():
             self._has_cancelled_block = self._block_task.cancel()
 
+    @property
+    def tasks(self) -> "list[asyncio.Task[None]]":
+        """The tasks that the end of the `async with` block waits for."""
+        return [task for task in (self._run_task, *self._running, *self._others) if task is not None]
+
     def stop(self, grace_ms: int = GRACE_MS) -> None:
         """Stop the loop; then `run` returns. Functions that still run after `grace_ms` are cancelled.
 
@@ -226,6 +233,7 @@ class DispatchLoop(ABC):
                 await self._wait_for_running(until_s)
         finally:
             self._barrier.close()
+            self._outage.forget(self)
             if self._timer is not None:
                 self._timer.cancel()
             await end_tasks([reading, starting, saving, *self._running, *self._others])
@@ -300,8 +308,10 @@ class DispatchLoop(ABC):
                     self._take(batch)
                     positions |= batch.next_offsets
                     pauses = pauses_s()
+                    if batch.caught_up or batch.decisions:
+                        self._outage.note_success(self)
             except (ClusterError, AccessError) as error:
-                log.warning("decisions cannot be read at the moment", name=self.name, why=str(error))
+                self._outage.note_failure(self, f"decisions cannot be read at the moment: {error}")
             except LogError:
                 if not await self._skip_archived(positions):
                     raise

@@ -26,6 +26,7 @@ from epochfence.errors import ClusterError, MisplacedError, PortableError
 from epochfence.logger import Log
 from epochfence.protocol.conventions.remarks import ERROR
 from epochfence.protocol.vocabulary import Outcome
+from epochfence.system.abandoned_tasks import stop_if_abandoned
 from epochfence.system.bulkhead import Bulkhead, Slot
 from epochfence.system.django_connections import close_connections_broken_by
 from epochfence.system.threads import DEPTH, Threads, UserThreads, callback_threads
@@ -301,6 +302,7 @@ async def _wait_for_thread(thread: "asyncio.Future[FunctionEnd | Awaitable[Any]]
         except asyncio.CancelledError:
             if task is None or not task.cancelling():
                 raise  # the executor was shut down
+            stop_if_abandoned()
             task.uncancel()
     return thread.result()
 

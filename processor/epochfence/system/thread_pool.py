@@ -13,6 +13,7 @@ import atexit
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -40,6 +41,7 @@ class _Process:
         self.running: set[Future[Any]] = set()
         self.closers: list[Callable[[], None]] = []
         self._watcher: threading.Thread | None = None
+        self.waits_until_s: float | None = None
         self._spares = 0
         self._free = threading.Semaphore(0)
         self._for_spares: SimpleQueue[Callable[[], None]] = SimpleQueue()
@@ -48,7 +50,8 @@ class _Process:
         """Close what a later `atexit` handler has opened. The end must not cut a tool or a write in two."""
         while self.closers:
             self.closers.pop()()
-        wait(self.running.copy())
+        left_s = None if self.waits_until_s is None else max(0, self.waits_until_s - time.monotonic())
+        wait(self.running.copy(), left_s)
 
     def watch_for_the_end(self) -> None:
         """A process of `multiprocessing` runs no `atexit` handlers, but it waits for its threads."""
@@ -89,6 +92,11 @@ class _Process:
 
 
 _process = _Process()
+
+
+def limit_wait_at_exit(seconds: float | None) -> None:
+    """Let the end of the program wait for running jobs only until so many seconds from now. None is no limit."""
+    _process.waits_until_s = None if seconds is None else time.monotonic() + seconds
 
 
 def keep_spare_threads() -> None:
