@@ -19,6 +19,11 @@ from epochfence.public import PUBLIC_API
 
 ROOT = Path(__file__).resolve().parents[1]
 _LINK = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
+PLUMBING = {
+    "Fence": ["call_function", "call_plain_function", "has", "in_log", "lacks_tool"],
+    "Calls": ["plan_close", "recovery", "running", "tasks"],
+}
+"""The members that only the package itself needs. The reference leaves them out, and the constructors too."""
 _CONFIG = {
     "site_name": "epochfence",
     "theme": {"name": "material", "font": False, "features": ["content.code.copy", "navigation.indexes"]},
@@ -102,12 +107,21 @@ def _place_of(source: Path, start: Path) -> str:
     return os.path.relpath(place, start)
 
 
+def _directive(module: str, name: str) -> str:
+    """The lines that make mkdocstrings describe a public name."""
+    directive = f"::: {module}.{name}\n"
+    if name not in PLUMBING:
+        return directive
+    options = {"filters": ["!^_", f"!^({'|'.join(PLUMBING[name])})$"], "merge_init_into_class": False}
+    return f"{directive}    options: {json.dumps(options)}\n"
+
+
 def write_api(folder: Path) -> list[dict[str, str]]:
     """Write a page for each public module, and return their menu."""
     (folder / "api").mkdir()
     for module, names in PUBLIC_API.items():
         # A name that is a public module has a page of its own.
-        parts = [f"::: {module}.{name}\n" for name in names.split() if f"{module}.{name}" not in PUBLIC_API]
+        parts = [_directive(module, name) for name in names.split() if f"{module}.{name}" not in PUBLIC_API]
         head = f"# {module}\n\n::: {module}\n    options: {{members: false, show_root_heading: false}}\n"
         (folder / "api" / f"{module}.md").write_text("\n".join([head, *parts]), "utf-8")
     return [{module.removeprefix("epochfence."): f"api/{module}.md"} for module in PUBLIC_API]

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from epochfence.logger import CONNECTION_FAILURES
 from tests.support.runner import warm_start
 
 gc.disable()
@@ -35,6 +36,7 @@ def logs_as_in_a_new_process() -> None:
     if structlog := sys.modules.get("structlog"):
         structlog.reset_defaults()
     logging.getLogger("epochfence.librdkafka").setLevel(logging.NOTSET)
+    CONNECTION_FAILURES.reset()
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -8,7 +8,9 @@ before any renderer gets them.
 """
 
 import logging
+import math
 import sys
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -98,6 +100,41 @@ class PrintableLines(logging.Filter):
         record.msg = printable(record.getMessage().rstrip("\n"))
         record.args = None
         return True
+
+
+class Throttle:
+    """Lets one line about a lasting failure pass in each interval."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Let the next line pass."""
+        self._passed_s = -math.inf
+
+    def admit(self) -> bool:
+        """Count a line, and return whether it may be written."""
+        if time.monotonic() - self._passed_s < REPEAT_AFTER_S:
+            return False
+        self._passed_s = time.monotonic()
+        return True
+
+
+CONNECTION_FAILURES = Throttle()
+
+
+def _demote_repeated_failure(record: logging.LogRecord) -> bool:
+    """Each client of librdkafka logs each failed connection. All but one in each interval become DEBUG lines."""
+    if not record.getMessage().startswith(("FAIL ", "REQTMOUT ")):
+        return True
+    if record.levelno >= logging.WARNING and CONNECTION_FAILURES.admit():
+        return True
+    record.levelno = logging.DEBUG
+    record.levelname = "DEBUG"
+    return logging.getLogger(record.name).isEnabledFor(logging.DEBUG)
+
+
+logging.getLogger("epochfence.librdkafka").addFilter(_demote_repeated_failure)
 
 
 # ---- the processor's own log ------------------------------------------------------------------------------------

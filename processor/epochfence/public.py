@@ -5,10 +5,10 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 
 PUBLIC_API = {
-    "epochfence": "Fence connect fenced",
+    "epochfence": "Fence NotDone connect fenced is_refusal this_call",
     "epochfence.agents": """
         CallIdentity Fence FenceAwayError FencedTool NotDone RepeatedCallWarning ToolChangedError Undo
-        AnswerNotStoredError KeyConflictWarning carry fenced is_refusal this_call
+        AnswerNotStoredError Health KeyConflictWarning carry fenced is_refusal this_call
     """,
     "epochfence.agents.adapter": """
         CallIdentity ErrorAnswer ListedCall Missed MissedCall ModelCall current_conversation current_model_call
@@ -20,6 +20,7 @@ PUBLIC_API = {
     "epochfence.agents.langchain": "FenceMiddleware RunEndsError only_new_calls rollback_to rollback_to_blocking",
     "epochfence.agents.loop": "ToolLoop",
     "epochfence.agents.mcp": "FencedTools conversation_of",
+    "epochfence.agents.metrics": "FenceCollector",
     "epochfence.agents.openai_agents": "RunEndsError fenced_run fenced_tool rollback_to",
     "epochfence.agents.pydantic_ai": "FenceCapability rollback_to",
     "epochfence.agents.recall": "recall_tool",

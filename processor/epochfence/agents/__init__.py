@@ -20,9 +20,10 @@ if TYPE_CHECKING:
     from epochfence.agents.identity.changed_tools import ToolChangedError
     from epochfence.agents.scope.call_sites import carry
     from epochfence.agents.values.answers import AnswerNotStoredError
+    from epochfence.calls.monitoring.monitor import Health
 else:
     _NAMES = {
-        "fence": "Fence",
+        "fence": "Fence Health",
         "identity.changed_tools": "ToolChangedError",
         "history.model_messages": "FenceAwayError KeyConflictWarning NotDone RepeatedCallWarning",
         "scope.call_sites": "carry",
@@ -37,6 +38,7 @@ __all__ = [
     "Fence",
     "FenceAwayError",
     "FencedTool",
+    "Health",
     "KeyConflictWarning",
     "NotDone",
     "RepeatedCallWarning",

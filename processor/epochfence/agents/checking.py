@@ -2,7 +2,7 @@
 
 import warnings
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from os import PathLike
@@ -92,7 +92,7 @@ class _StoredCall:
 
 
 def check_tools(
-    tools: Iterable[Callable[..., Any]],
+    tools: Iterable[object],
     log: Archive | None = None,
     *,
     connection: Settings | str | None = None,

@@ -38,6 +38,13 @@ Function = TypeVar("Function")
 """A function, or a framework's tool object."""
 
 
+class _Default(int):
+    """A default that `help` shows as its number. Its identity tells it from the same number that an author states."""
+
+
+_DEFAULT_SETTLE = _Default(SETTLE_MS // 1000)
+
+
 @overload
 def fenced(function: Function, /) -> Function: ...
 
@@ -46,22 +53,22 @@ def fenced(function: Function, /) -> Function: ...
 def fenced(
     *,
     undo: Callable[[Undo], object] | None = ...,
-    timeout: float = ...,
-    key: KeyOption | None = ...,
-    no_effect: NoEffectOption = ...,
-    idempotent: bool = ...,
-    settle: float = ...,
-    resource: OfArguments | None = ...,
-    before: OfArguments | None = ...,
-    lookup: Callable[[Undo], object] | None = ...,
-    max_timeout: float | None = ...,
-    refused: Callable[[Any], object] | None = ...,
-    labels: OfArguments | None = ...,
-    unlogged: str | Iterable[str] = ...,
-    name: str | None = ...,
-    was: str | Iterable[str] = ...,
-    in_doubt: InDoubt = ...,
-    max_attempts: int | None = ...,
+    timeout: float = 30,
+    key: KeyOption | None = None,
+    no_effect: NoEffectOption = (),
+    idempotent: bool = False,
+    settle: float = 10,
+    resource: OfArguments | None = None,
+    before: OfArguments | None = None,
+    lookup: Callable[[Undo], object] | None = None,
+    max_timeout: float | None = None,
+    refused: Callable[[Any], object] | None = None,
+    labels: OfArguments | None = None,
+    unlogged: str | Iterable[str] = (),
+    name: str | None = None,
+    was: str | Iterable[str] = (),
+    in_doubt: InDoubt = "undo",
+    max_attempts: int | None = None,
 ) -> Callable[[Function], Function]: ...
 
 
@@ -74,7 +81,7 @@ def fenced(
     key: KeyOption | None = None,
     no_effect: NoEffectOption = (),
     idempotent: bool = False,
-    settle: float = NOT_SAID,
+    settle: float = _DEFAULT_SETTLE,
     resource: OfArguments | None = None,
     before: OfArguments | None = None,
     lookup: Callable[[Undo], object] | None = None,
@@ -92,7 +99,6 @@ def fenced(
     - `undo`: removes the effect of a call. It may be called more than once. None: the call is escalated instead.
     - `timeout`, `max_timeout`: seconds until the call is given up, without heartbeats and with them.
     - `settle`: seconds after the deadline in which a request can still land. The undo runs again after them.
-      Default: 10.
     - `key`: a parameter's name, a tuple of names, or a function of the dict of all arguments. Calls with one key are
       one call, while the log remembers it.
     - `no_effect`: exception classes and predicates, such as `is_refusal`, that say that the tool did nothing.
@@ -126,7 +132,7 @@ def fenced(
     functions = {"key": key_of, "resource": resource, "before": before, "refused": refused, "labels": labels}
     _refuse_unfit(undo, lookup, functions, name)
     timeout_ms = _ms("timeout", timeout)
-    settle_ms = SETTLE_MS if settle is NOT_SAID else _ms("settle", settle)
+    settle_ms = _ms("settle", settle)
     max_timeout_ms = None if max_timeout is None else _ms("max_timeout", max_timeout)
     declared = error_tests(no_effect)
     hidden = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
@@ -147,7 +153,7 @@ def fenced(
             no_effect=declared,
             idempotent=idempotent,
             settle_ms=settle_ms,
-            has_settle=settle is not NOT_SAID,
+            has_settle=settle is not _DEFAULT_SETTLE,
             max_timeout_ms=max_timeout_ms,
             max_attempts=max_attempts,
             resource=resource,
@@ -161,7 +167,7 @@ def fenced(
             in_doubt=in_doubt,
         )
         fenced_tool = _behind_the_fence(tool)
-        if in_doubt == "finish" and lookup is not None and not idempotent and settle is NOT_SAID:
+        if in_doubt == "finish" and lookup is not None and not idempotent and not tool.has_settle:
             _warn_of_default_settle(name or getattr(given, "name", None) or getattr(given, "__name__", ""))
         return fenced_tool
 

@@ -2,9 +2,10 @@
 
 import asyncio
 import inspect
+import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -13,6 +14,7 @@ from contextlib import (
     asynccontextmanager,
     suppress,
 )
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -33,7 +35,9 @@ from epochfence.agents.undo_and_lookup import with_earlier_names
 from epochfence.agents.values.answers import is_convertible
 from epochfence.agents.values.serialization import annotation_of
 from epochfence.calls import Calls, TakenBack
+from epochfence.calls.bounded_close import UNWINDING_S, close_within
 from epochfence.calls.labels import is_of_agent
+from epochfence.calls.monitoring.monitor import Health, Monitor
 from epochfence.calls.runtime import WAIT_TIMEOUT_MS
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
@@ -44,15 +48,18 @@ from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.compat.agents.whole_runs import WholeRuns
 from epochfence.errors import EpochfenceError, UsageError, must_be
+from epochfence.logger import Log
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.event_loops import running_loop
 from epochfence.system.lazy_types import lazy_type
-from epochfence.system.thread_pool import closed_at_the_end
+from epochfence.system.thread_pool import ThreadPool, closed_at_the_end, limit_wait_at_exit
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings
 else:
     Settings = lazy_type("epochfence.settings", "Settings")
+
+log = Log()
 
 ConnectionArgument: TypeAlias = "Connection | AbstractAsyncContextManager[Connection] | Settings | str | None"
 JournalArgument: TypeAlias = "Journal | str | os.PathLike[str] | None"
@@ -69,6 +76,7 @@ class Options(TypedDict, total=False):
     answer_timeout_ms: int
     wait_timeout_ms: int
     on_attention: AttentionFunction | None
+    close_timeout: float | None
 
 
 class Fence(WholeRuns):
@@ -102,6 +110,7 @@ class Fence(WholeRuns):
         self._core = core
         self._agent = agent
         self._owners = owners
+        self._monitor = Monitor(core.calls, agent)
         self._in_core = {name: with_earlier_names(tool, agent)[0] for name, tool in tools.items()}
         self._close: Callable[[], None] | None = None
         self._is_left_open = False
@@ -113,7 +122,7 @@ class Fence(WholeRuns):
     @asynccontextmanager
     async def open(
         cls,
-        tools: Iterable[Callable[..., Any]],
+        tools: Iterable[object],
         *,
         connection: ConnectionArgument = None,
         journal: JournalArgument = None,
@@ -121,9 +130,11 @@ class Fence(WholeRuns):
         answer_timeout_ms: int = 60_000,
         wait_timeout_ms: int = WAIT_TIMEOUT_MS,
         on_attention: AttentionFunction | None = None,
+        close_timeout: float | None = None,
     ) -> "AsyncIterator[Fence]":
         """Open a fence around all fenced functions of the program. So it can also undo the calls of earlier processes.
 
+        - `tools`: fenced functions, or a framework's tool objects around them.
         - `connection`: a connection of `epochfence.clients`, or an argument for its `connect`, such as
           `file:agent.epochfence` for a log in a file on this machine.
         - `journal`: the path of a file that the next start uses again, or a journal of `epochfence.clients`.
@@ -131,10 +142,13 @@ class Fence(WholeRuns):
         - `answer_timeout_ms`: time to wait for a log that does not answer.
         - `wait_timeout_ms`: time that a call waits for earlier calls on its resource.
         - `on_attention`: gets the `epochfence.stories.Story` of each call that needs an operator, at least once.
+        - `close_timeout`: the most seconds for the close. Another replica or the next start does what is left. Without
+          it, the close waits for running tools, and for up to a minute for the undos.
 
-        At the end it waits for running tools, and for up to a minute for the undos. Raises UsageError if a function is
-        not under `fenced`, or if its `undo` is missing.
+        Raises UsageError if a function is not under `fenced`, or if its `undo` is missing.
         """
+        _check_close_timeout(close_timeout)
+        limit_wait_at_exit(None)  # the limit of an earlier fence does not hold for this one's tools
         declared, owners = declared_tools(tools)
         agent = "" if name is None else f"{name}/"
         in_core = [each for tool in declared.values() for each in with_earlier_names(tool, agent)]
@@ -148,17 +162,23 @@ class Fence(WholeRuns):
             # This is removed last, because a tool that still runs at the end may make inner calls.
             listed = stack.enter_context(ExitStack())
             calls = await stack.enter_async_context(opening)
+            fence = cls(CoreHandle(calls, Home()), agent, declared, owners)
+            listed.callback(fence._monitor.note_closed)
+            await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
             if any(tool.key is not None for tool in declared.values()):
                 await calls.say_how_long_keys_last()
-            fence = cls(CoreHandle(calls, Home()), agent, declared, owners)
             for fences in (OPEN_FENCES, *(tool.fences for tool in declared.values())):
                 fences.append(fence)
                 listed.callback(fences.remove, fence)
-            yield fence
-            await fence._record_step_outcomes()
+            try:
+                yield fence
+                stack.push_async_callback(fence._record_step_outcomes)
+            finally:
+                if close_timeout is not None:
+                    await close_within(close_timeout, stack.pop_all(), calls, fence._monitor)
 
     @classmethod
-    def start(cls, tools: Iterable[Callable[..., Any]], **options: Unpack[Options]) -> "Fence":
+    def start(cls, tools: Iterable[object], **options: Unpack[Options]) -> "Fence":
         """Open a fence in a program without an event loop. It takes the same options as `open`. It runs in its own
         thread.
 
@@ -175,7 +195,7 @@ class Fence(WholeRuns):
             stack.enter_context(closed_at_the_end(fence.close))
             stack.enter_context(host_warnings.closed_with_its_worker(fence.close))
             fence._is_left_open = True
-            fence._close = stack.pop_all().close
+            fence._close = partial(_close_started, stack.pop_all(), options.get("close_timeout"))
         return fence
 
     async def _record_step_outcomes(self) -> None:
@@ -199,6 +219,13 @@ class Fence(WholeRuns):
         if error is not None:
             self._core.soon(self._core.steps.forget)
         self.close()
+
+    def health(self) -> Health:
+        """Whether calls can start, and how much work is open. It answers at once and without I/O, in any thread."""
+        health = self._monitor.health()
+        if not self._core.home.is_this_process:
+            return replace(health, ready=False, reason="the fence was opened before this process was forked")
+        return health
 
     # ---- steps and conversations ----------------------------------------------------------------------------------
 
@@ -447,7 +474,27 @@ async def _hold_open(opening: AbstractAsyncContextManager[Fence], opened: "Futur
         opened.set_exception(error)
 
 
-def declared_tools(tools: Iterable[Callable[..., Any]]) -> tuple[dict[str, FencedTool], dict[str, object]]:
+def _check_close_timeout(seconds: float | None) -> None:
+    if seconds is not None:
+        must_be(int, float, close_timeout=seconds)
+        if not 0 <= seconds < math.inf:
+            raise UsageError(f"close_timeout is {seconds}: it must be a number of seconds from 0, or None")
+
+
+def _close_started(parts: ExitStack, close_timeout: float | None) -> None:
+    """Close a fence that has its own event loop. The limit also holds if a coroutine blocks that loop."""
+    if close_timeout is None:
+        parts.close()
+        return
+    limit_wait_at_exit(close_timeout)
+    closing = ThreadPool(1, "epochfence-close").submit(parts.close)
+    if wait([closing], close_timeout + 2 * UNWINDING_S).done:
+        closing.result()
+    else:
+        log.warning("close_timeout is over, and the fence's event loop does not stop: its work is left to others")
+
+
+def declared_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[str, object]]:
     """The tools by name, and the object of each method that was given for one object."""
     by_name: dict[str, FencedTool] = {}
     by_any_name: dict[str, FencedTool] = {}

@@ -21,7 +21,13 @@ from epochfence.wire.call_uuid import HasUuid
 
 log = Log()
 
-NOT_SAID: Any = object()
+
+class _NotSaid:
+    def __repr__(self) -> str:
+        return "<required>"
+
+
+NOT_SAID: Any = _NotSaid()
 _INNER_FUNCTIONS = ("coroutine", "func", "function", "fn", "_arun", "_run", "run_async", "run", "__wrapped__")
 """Attributes in which the frameworks' tool objects keep their function."""
 

@@ -42,8 +42,10 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.conventions.tries import Tries
+from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Status, Verdict
+from epochfence.system.abandoned_tasks import inherit_abandonment
 from epochfence.system.asyncio_compat import timeout
 
 log = Log()
@@ -81,7 +83,7 @@ class CallRecovery(RecoveryPolicy):
             journal=journal,
             name=calls.source,
             concurrency=_UNDOS_AT_ONCE,
-            is_ours=self._is_made_here,
+            is_ours=self.is_made_here,
             on_attention=on_attention,
             policy=self,
             grace_ms=CLOSING_MS,
@@ -99,6 +101,10 @@ class CallRecovery(RecoveryPolicy):
         self._adopted: set[str] = set()
         """Calls of other processes that this process has fenced."""
         self._closing_ms: int | None = None
+        self._waits_until_ms = math.inf
+        """The latest undo that a close with a time limit can wait for."""
+        self.observers: list[Callable[[Decision], None]] = []
+        """Each gets every decision, before the unfinished calls do."""
         self._left: set[str] = set()
         self._has_told_of_waiting = False
 
@@ -110,12 +116,13 @@ class CallRecovery(RecoveryPolicy):
         """Have one replica send the alert."""
         return await self._alerts.deliver(cause, send)
 
-    def _is_made_here(self, call_id: str) -> bool:
+    def is_made_here(self, call_id: str) -> bool:
+        """Whether this process has made the call, or has taken it over."""
         return call_id in self._unfinished.runs or call_id in self._unfinished.followed or call_id in self._adopted
 
     def head_start_ms(self, call: UnfinishedCall) -> int:
         """Time that this process leaves each run of an undo to the process which has made the call."""
-        if self._is_made_here(call.call_id):
+        if self.is_made_here(call.call_id):
             return 0
         return min(OTHERS_FIRST_MS, call.timeout_in_log_ms // 2)
 
@@ -159,6 +166,8 @@ class CallRecovery(RecoveryPolicy):
 
         A call whose undo has used up its epochs stays open here, so that its undo is tried on, unless no try can help.
         """
+        for observe in self.observers:
+            observe(found.decision)
         work = self._older_replicas.work_after(found)
         if work is not None:
             self.beside_the_undos(work)
@@ -213,7 +222,7 @@ class CallRecovery(RecoveryPolicy):
         """The first half of the timeout is left to a repetition, which takes the right and starts the tool."""
         if call.opening is None or call.given_up_ms is not None or call.runner != self._calls.source:
             return False
-        if self._is_made_here(call.call_id) or not may_have_unused_right(call.opening):
+        if self.is_made_here(call.call_id) or not may_have_unused_right(call.opening):
             return False
         timeout_ms, _ = call.timeouts_ms
         return self._calls.now_ms() >= (call.opened_ms or 0) + timeout_ms // 2
@@ -308,7 +317,9 @@ class CallRecovery(RecoveryPolicy):
 
     def beside_the_undos(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Run work that the end of this process waits for."""
-        return self.compensator.spawn(work)
+        task = self.compensator.spawn(work)
+        inherit_abandonment(task)
+        return task
 
     def live(self, run: CompensationRun) -> UnfinishedCall:
         """The call of a try. Raises NoAnswer if a newer epoch goes on, or if the call is over."""
@@ -339,11 +350,11 @@ class CallRecovery(RecoveryPolicy):
         """
         call = self.live(run)
         if self._closing_ms is not None:
-            if self._is_made_here(run.call_id):
+            if self.is_made_here(run.call_id):
                 patience_ms = CLOSING_MS - 5_000
             else:
                 patience_ms = _CLOSING_FOR_OTHERS_MS
-            if max(until_ms, needed_until_ms) > self._closing_ms + patience_ms:
+            if max(until_ms, needed_until_ms) > min(self._closing_ms + patience_ms, self._waits_until_ms):
                 self._left.add(run.call_id)
                 raise NoAnswer
             left_s = round((max(until_ms, needed_until_ms) - self._calls.now_ms()) / 1000)
@@ -358,6 +369,10 @@ class CallRecovery(RecoveryPolicy):
         self.live(run)
 
     # ---- the end ----------------------------------------------------------------------------------------------------
+
+    def plan_close(self, within_ms: int) -> None:
+        """Leave the undos that are due after this time to others."""
+        self._waits_until_ms = self._calls.now_ms() + within_ms
 
     async def before_stopping(self) -> None:
         """A short program fences the calls that earlier ones have left open."""

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from epochfence.calls import conversations
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
@@ -12,6 +12,7 @@ from epochfence.calls.cancellation import give_up
 from epochfence.calls.finishing.duplicate_calls import EqualCalls
 from epochfence.calls.labels import MOST_OF_A_USER, require_fit
 from epochfence.calls.lifecycle import Call
+from epochfence.calls.monitoring.measurement import RECORDERS, Stopwatch
 from epochfence.calls.open_calls import Unfinished
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.repetition_rules import TAKEN_BACK
@@ -51,6 +52,8 @@ log = Log()
 WAIT_TIMEOUT_MS = 120_000
 _CANCEL_AGAIN_S = 1.0
 _RETENTION_S = 3.0
+_TOOLS_SHARE = 0.8
+"""The part of a close with a time limit that is for running tools. The rest is for undoing the cancelled ones."""
 _WEEK_MS = 7 * 24 * 3600 * 1000
 
 
@@ -125,11 +128,12 @@ class Calls:
         self.unfinished = shared.unfinished
         self._services = shared
         self._tools = tools
-        self._recovery = caretaker
+        self.recovery = caretaker
         self._rollbacks = Rollbacks(self.log, shared.agent, self.unfinished, shared.rollback)
         self._compensations = CompensationRunner(shared, tools, caretaker, self._rollbacks)
         self._requests: dict[Call, asyncio.Task[Ended]] = {}
         self._is_ending = False
+        self._tools_grace_ms = DEFAULT_TIMEOUT_MS
         self._has_warned_of_keys = False
         self._has_seen_ledgers = False
         self._own_tools = {
@@ -190,16 +194,36 @@ class Calls:
         for call, task in self._requests.items():
             if call.is_waiting:
                 task.cancel()
-        await self._services.running.close(DEFAULT_TIMEOUT_MS)
+        await self._services.running.close(self._tools_grace_ms)
+
+    def plan_close(self, within_ms: int) -> None:
+        """Fit the waits of the coming close into this time."""
+        self._tools_grace_ms = round(within_ms * _TOOLS_SHARE)
+        self.recovery.plan_close(within_ms)
+
+    @property
+    def tasks(self) -> "list[asyncio.Task[Any]]":
+        """The tasks that the close waits for."""
+        return [*self._services.running.tasks, *self._rollbacks.tasks, *self.recovery.compensator.tasks]
+
+    def running(self) -> list[tuple[str, str | None]]:
+        """The tool of each call that waits or runs in this process, and its id once it is open. Any thread may ask."""
+        requests = [(call.request.tool.name, call.call_id) for call in self._requests.copy()]
+        runs = self.unfinished.runs.copy().values()
+        at_work = {(run.tool.name, run.call_id) for run in runs if run.task is not None and run.is_at_work}
+        return [(tool, call_id) for tool, call_id in (*requests, *at_work.difference(requests)) if self._is_users(tool)]
+
+    def _is_users(self, tool: str) -> bool:
+        return tool.removeprefix(self._services.agent) not in self._own_tools
 
     def register(self, tool: Tool) -> None:
         """Add a tool, or replace the one with its name. Calls of it that wait for an undo get it now."""
         self._tools[tool.name] = tool
-        self._recovery.compensator.register(tool.name, self._compensations.undo)
+        self.recovery.compensator.register(tool.name, self._compensations.undo)
 
     async def until_log_is_read(self) -> None:
         """Wait until `unfinished` has the calls of earlier processes."""
-        await self._recovery.has_read_the_log.wait()
+        await self.recovery.has_read_the_log.wait()
 
     @property
     def is_idle(self) -> bool:
@@ -294,6 +318,11 @@ class Calls:
 
     async def _run(self, call: Call) -> Ended:
         """Take one request to its end, after checking that the log has the permissions and the rules that it needs."""
+        ended = None
+        stopwatch = None
+        if RECORDERS and self._is_users(call.request.tool.name):
+            stopwatch = Stopwatch(call.request.execute)
+            call.request.execute = stopwatch.execute
         try:
             await require_right_to_write(self.log.connection, Result)
             if call.request.tool.finishes and not self._has_seen_ledgers:
@@ -308,6 +337,9 @@ class Calls:
             return ended
         finally:
             del self._requests[call]
+            if stopwatch is not None:
+                tool = call.request.tool.name.removeprefix(self._services.agent)
+                stopwatch.record(self.log.source, tool, call, None if ended is None else ended.outcome)
 
     async def say_how_long_keys_last(self) -> None:
         """Warn if the log forgets keys within a week. If it cannot tell yet, the first call with a key warns."""

@@ -5,10 +5,11 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
 from epochfence.errors import AccessError, ClusterError
-from epochfence.logger import Log
+from epochfence.logger import Log, Throttle
 from epochfence.system.backoff import backoffs
 
 log = Log()
+_missing_rights = Throttle()
 
 Result = TypeVar("Result")
 
@@ -32,6 +33,6 @@ async def retry(action: Callable[[], Awaitable[Result]]) -> Result:
         try:
             return await action()
         except (ClusterError, AccessError) as error:
-            if isinstance(error, AccessError):
+            if isinstance(error, AccessError) and _missing_rights.admit():
                 log.warning("waiting for a right", why=str(error))
             await asyncio.sleep(next(pauses))

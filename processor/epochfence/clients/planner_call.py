@@ -35,6 +35,7 @@ from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, Outcome, Reason, Status
+from epochfence.system.abandoned_tasks import inherit_abandonment
 from epochfence.system.asyncio_compat import timeout, timeout_at
 from epochfence.system.bulkhead import Bulkhead, Slot
 from epochfence.system.threads import DEPTH
@@ -133,6 +134,11 @@ class RunningTools:
         self._missing.look_for(run.tool)
         self.keep(asyncio.get_running_loop().create_task(self._run(function, run, permit)))
 
+    @property
+    def tasks(self) -> "list[asyncio.Task[Any]]":
+        """The tasks that `close` waits for."""
+        return list(self._tasks)
+
     def keep(self, task: "asyncio.Task[Any]") -> None:
         """Keep a task until it ends. `close` waits for it."""
         self._tasks.add(task)
@@ -143,6 +149,7 @@ class RunningTools:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._forget_spawned)
+        inherit_abandonment(task)
         return task
 
     def _forget_spawned(self, task: "asyncio.Task[Any]") -> None:

@@ -15,6 +15,7 @@ from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout
 from epochfence.protocol.vocabulary import Reason
+from epochfence.system.abandoned_tasks import abandon, is_abandoned
 from epochfence.system.asyncio_compat import timeout
 
 _LAST_ANSWER_S = 10.0
@@ -107,8 +108,12 @@ async def end_tasks(tasks: Iterable["asyncio.Task[Any]"]) -> None:
     """Cancel tasks and wait for their ends.
 
     A plain function in a thread cannot be cancelled, so this waits for it. After that it has 10 s to send its answer.
+    An abandoned task abandons them too, and does not wait.
     """
     pending = set(tasks)
+    if is_abandoned():
+        abandon(pending)
+        return
     while pending:
         for task in pending:
             task.cancel()

@@ -31,6 +31,12 @@ def is_abandoned() -> bool:
     return bool(_abandoned) and asyncio.current_task() in _abandoned
 
 
+def inherit_abandonment(task: "asyncio.Task[Any]") -> None:
+    """Abandon a new task if the task that has started it is abandoned."""
+    if is_abandoned():
+        abandon([task])
+
+
 def stop_if_abandoned() -> None:
     """Raise CancelledError in an abandoned task."""
     if is_abandoned():

@@ -24,6 +24,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, ToolCall
 from epochfence.protocol.ledgers import is_about_ledger
 from epochfence.protocol.records import CallRecord
+from epochfence.system.abandoned_tasks import stop_if_abandoned
 from epochfence.testing.endless_undos import EndlessUndos
 from epochfence.testing.memory_partition import MemoryPartition
 from epochfence.wire.codec import EventDecoder, NoLookup, SchemaLookup, encode_event
@@ -261,6 +262,7 @@ class MemoryConnection(LogReader):
         """Write an event, and return its place."""
         if self._closed:
             raise ConnectionClosedError()
+        stop_if_abandoned()
         await asyncio.sleep(0)  # other tasks run meanwhile, as on a network
         place = self._cluster.append(event)
         self._written[place.topic, place.partition] = place.offset

@@ -68,7 +68,7 @@ class MemoryFence(Fence):
     @asynccontextmanager
     async def open(
         cls,
-        tools: Iterable[Callable[..., Any]],
+        tools: Iterable[object],
         *,
         timeout: float | None = None,
         settle: float | None = None,
@@ -106,7 +106,7 @@ class MemoryFence(Fence):
                 await fence._wait_until_settled()
 
     @classmethod
-    def start(cls, tools: Iterable[Callable[..., Any]], **options: Any) -> "MemoryFence":
+    def start(cls, tools: Iterable[object], **options: Any) -> "MemoryFence":
         """`open` for a test without an event loop."""
         return cast(MemoryFence, super().start(tools, **options))
 

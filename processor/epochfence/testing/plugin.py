@@ -30,7 +30,7 @@ def memory_fence() -> Iterator[Callable[..., MemoryFence]]:
     """`MemoryFence.start`. A fence that the test leaves open is closed after it."""
     with ExitStack() as stack:
 
-        def start(tools: Iterable[Callable[..., Any]], **options: Any) -> MemoryFence:
+        def start(tools: Iterable[object], **options: Any) -> MemoryFence:
             return stack.enter_context(MemoryFence.start(tools, **options))
 
         yield start

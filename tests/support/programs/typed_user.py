@@ -8,12 +8,17 @@ unused comment is an error.
 from pathlib import Path
 from typing import assert_type
 
+from agents import function_tool
+from langchain_core.tools import tool
+from prometheus_client import REGISTRY
+from pydantic_ai import Tool
 from sqlalchemy import Connection as SqlConnection
 from sqlalchemy import Engine
 
 import epochfence
-from epochfence import Fence, connect, fenced
-from epochfence.agents import NotDone, Undo, this_call
+from epochfence import Fence, NotDone, connect, fenced, is_refusal, this_call
+from epochfence.agents import Health, Undo
+from epochfence.agents.metrics import FenceCollector
 from epochfence.calls import TakenBack
 from epochfence.clients import (
     CallOutcome,
@@ -40,7 +45,7 @@ from epochfence.clients.token import from_headers, to_headers
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Verdict
-from epochfence.testing import MemoryCluster, Trace, run
+from epochfence.testing import MemoryCluster, MemoryFence, Trace, run
 
 
 async def free(undo: Undo) -> None:
@@ -73,6 +78,22 @@ async def methods_and_rollbacks(fence: Fence) -> None:
     assert_type(report, TakenBack)
     assert_type(report.undone[0].call_id, str)
     assert_type(fence.undo_blocking("step/trip/1/a/0"), TakenBack)
+
+
+@fenced(undo=None, no_effect=is_refusal)
+@tool
+def send_ticket(order: int) -> str:
+    """Send a ticket."""
+    return str(order)
+
+
+async def tool_objects_and_monitoring() -> None:
+    REGISTRY.register(FenceCollector())
+    tools = [book, send_ticket, function_tool(mail), Tool[None](mail)]
+    async with Fence.open(tools, close_timeout=20) as fence:
+        assert_type(fence.health(), Health)
+    with Fence.start([send_ticket], close_timeout=2.5), MemoryFence.start([send_ticket]):
+        pass
 
 
 async def agent(connection: Connection) -> None:

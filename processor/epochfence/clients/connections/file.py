@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import socket
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
@@ -15,7 +16,7 @@ from epochfence.clients.connections import file_reading
 from epochfence.clients.connections.file_reading import SentEvent
 from epochfence.clients.connections.file_searches import Searches
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home, LogConnection
-from epochfence.errors import ClusterError, EpochfenceError, LogError
+from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision, decision_of
 from epochfence.log.file import messages
 from epochfence.log.file.database import LogFile, Row, errors_named
@@ -25,23 +26,23 @@ from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.starting import connect_to_processor
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError
 from epochfence.log.recent_records import RecentRecords
-from epochfence.logger import Log
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
+from epochfence.system.abandoned_tasks import stop_if_abandoned
 from epochfence.system.threads import in_thread
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_event
 from epochfence.wire.routing import key_of, partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
-
-log = Log()
 
 Returned = TypeVar("Returned")
 
 _CLOSE_S = 10.0
 """Time to wait for acknowledgements when the connection closes."""
 _ANSWER_S = 10.0
+_REFUSAL_HOLDS_S = 10.0
+"""A service that is not ready gets no calls, so no later event may come to show that the disk has room again."""
 _TRIES = 5
 _AT_ONCE = 32
 """This many events are sent without waiting for the end of the turn, so that the processor can already decide them."""
@@ -183,6 +184,8 @@ class FileConnection(LogConnection):
         self._socket: _ProcessorSocket | None = None
         self._reconnecting: asyncio.Task[None] | None = None
         self._closing = False
+        self._refusal: tuple[str, float] | None = None
+        """Why and when the processor could not store an event, unless it has stored one since."""
         self._failure: AnotherLogError | None = None
 
     # ---- the socket -------------------------------------------------------------------------------------------------
@@ -231,6 +234,7 @@ class FileConnection(LogConnection):
             try:
                 await self._connect()
                 pauses = pauses_s()
+                self.outage.note_success("writing")
             except AnotherLogError as error:
                 self._failure = error
                 self._watches.fail(error)
@@ -241,7 +245,7 @@ class FileConnection(LogConnection):
             except Exception as error:  # noqa: BLE001 - the system may be out of threads or permissions for a while
                 if not isinstance(error, EpochfenceError):
                     error = ClusterError(f"the processor of {self._path} cannot be reached: {error!r}")
-                log.warning("the log cannot be written at the moment", why=str(error))
+                self.outage.note_failure("writing", str(error))
                 self._fail_appends(error)
                 await asyncio.sleep(next(pauses))
 
@@ -356,6 +360,8 @@ class FileConnection(LogConnection):
         elif isinstance(message, Taken):
             self._acknowledge(message)
         elif isinstance(message, Refused):
+            if not isinstance(message.error, UsageError):
+                self._refusal = str(message.error), time.monotonic()
             waiting = self._unacknowledged.pop(message.number, None)
             if waiting is not None and not waiting.place.done():
                 waiting.place.set_exception(message.error)
@@ -369,6 +375,7 @@ class FileConnection(LogConnection):
             ping.set_result(True)
         waiting = self._unacknowledged.pop(taken.number, None)
         if waiting is not None:
+            self._refusal = None
             self._written[waiting.sent.topic, taken.partition] = taken.offset
             if not waiting.place.done():
                 waiting.place.set_result(Appended(waiting.sent.topic, taken.partition, taken.offset))
@@ -407,6 +414,7 @@ class FileConnection(LogConnection):
         Raises ClusterError if the log cannot be written. Then the event may be in the log or not.
         """
         self._refuse_closed()
+        stop_if_abandoned()
         name = TOPIC_OF_EVENT[type(event)]
         topic = self.prefix + name
         key, value = encoded(event, self.prefix)
@@ -420,6 +428,13 @@ class FileConnection(LogConnection):
         if self._held is None:
             self._send(message)  # otherwise `_catch_up` sends it
         return await place
+
+    def require_progress(self) -> None:
+        """Raise ClusterError if the processor has just failed to store an event, as on a full disk."""
+        if self._refusal is not None:
+            why, at_s = self._refusal
+            if time.monotonic() - at_s < _REFUSAL_HOLDS_S:
+                raise ClusterError(why)
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_ch
 
 from epochfence.clients.connections.log_reader import Batch as Batch
 from epochfence.clients.connections.log_reader import LogReader
+from epochfence.clients.connections.outage import Outage
 from epochfence.clients.reading.call_watches import CallWatch, Watches
 from epochfence.errors import EpochfenceError, MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
@@ -231,6 +232,7 @@ class LogConnection(LogReader, ABC):
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
+        self.outage = Outage()
         self._watches = Watches()
         self._written: dict[tuple[str, int], int] = {}
 
@@ -256,6 +258,9 @@ class LogConnection(LogReader, ABC):
     def watch(self, call_id: str) -> CallWatch:
         """Watch the decisions about a call that are committed from now on."""
         return self._watches.watch(call_id)
+
+    def require_progress(self) -> None:
+        """Raise ClusterError if the newest events show that the processor does not decide. This does no I/O."""
 
     @abstractmethod
     def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:

@@ -47,6 +47,7 @@ from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.ledgers import is_request
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
+from epochfence.system.abandoned_tasks import stop_if_abandoned
 from epochfence.system.thread_pool import ThreadPool
 from epochfence.system.threads import in_thread
 from epochfence.wire.codec import OutputDecoder, frame
@@ -59,6 +60,7 @@ _POLL_S = 0.1
 _POLLING_S = 1.0
 _FULL_PAUSE_S = 0.01
 _GIVE_UP_S = 60.0
+_DECIDED_WITHIN_S = 5.0
 _RIGHT_ASKED_EVERY_S = 2.0
 """Time after which the ACLs are asked for again, before a tool starts. A refused write also reports a missing
 ACL."""
@@ -114,6 +116,8 @@ class KafkaConnection(LogConnection):
         self._is_following = False
         self._looking_back: dict[int, asyncio.Task[None]] = {}
         self._unacknowledged: set[asyncio.Future[Appended]] = set()
+        self._undecided_since_s: dict[int, float] = {}
+        """Partition -> when the first event was sent that no decision in that partition has followed."""
         self._poller = ThreadPool(1, "epochfence-producer")
         # Lookups get their own thread. Many waiting lookups would otherwise fill the pool of the other threads.
         self._lookups = ThreadPool(1, "epochfence-lookup")
@@ -186,6 +190,7 @@ class KafkaConnection(LogConnection):
 
         Raises ClusterError if the cluster does not acknowledge the event. Then it may be in the log or not.
         """
+        stop_if_abandoned()
         if not self._inputs.is_writable(type(event)):
             await self.require_right_to_write(type(event))
         outgoing = self._inputs.outgoing(event)
@@ -193,6 +198,7 @@ class KafkaConnection(LogConnection):
 
         def delivered(error: KafkaError | None, message: Message | None) -> None:
             if error is not None:
+                self._loop.call_soon_threadsafe(self._undecided_since_s.pop, outgoing.partition, None)
                 self._loop.call_soon_threadsafe(_fail, acknowledged, self._inputs.error(outgoing, error))
             else:
                 offset = None if message is None else message.offset()
@@ -202,6 +208,7 @@ class KafkaConnection(LogConnection):
 
         while not self._produce(outgoing, delivered):
             await asyncio.sleep(_FULL_PAUSE_S)
+        self._undecided_since_s.setdefault(outgoing.partition, time.monotonic())
         self._unacknowledged.add(acknowledged)
         acknowledged.add_done_callback(self._unacknowledged.discard)
         place = await acknowledged
@@ -209,6 +216,14 @@ class KafkaConnection(LogConnection):
             written = replace(event, labels=dict(event.labels))
             self._recent.keep(("call", place.partition, place.offset), written, event.arguments)
         return place
+
+    def require_progress(self) -> None:
+        """Raise ClusterError if a partition has had no decision since an event was sent to it, seconds ago."""
+        for number, since_s in self._undecided_since_s.items():
+            if time.monotonic() - since_s > _DECIDED_WITHIN_S:
+                raise ClusterError(
+                    f"partition {number} gives no decision. Is a processor running? `epochfence doctor` shows it"
+                )
 
     async def require_right_to_write(self, kind: type[Event]) -> None:
         """Raise AccessError if this connection may not write such events. The cluster's answer holds for 2 s."""
@@ -280,8 +295,9 @@ class KafkaConnection(LogConnection):
                 await self._loop.run_in_executor(self._poller, self._poll_for_a_while)
                 pauses = pauses_s()
                 failing_since_s = math.inf
+                self.outage.note_success("writing")
             except Exception as error:  # noqa: BLE001 - senders wait for acknowledgements, so polling must go on
-                log.warning("no acknowledgements at the moment", why=str(error), kind=type(error).__name__)
+                self.outage.note_failure("writing", f"no acknowledgements: {error!r}")
                 failing_since_s = min(failing_since_s, time.monotonic())
                 if time.monotonic() - failing_since_s > _GIVE_UP_S:
                     self._give_up(error)
@@ -321,11 +337,12 @@ class KafkaConnection(LogConnection):
                         await self._follow_from(self._positions)
                 except (ClusterError, AccessError, RuntimeError, MemoryError) as error:
                     # A RuntimeError: the machine has no thread for the reader.
-                    log.warning("decisions cannot be read at the moment", why=str(error))
+                    self.outage.note_failure("reading", f"decisions cannot be read at the moment: {error}")
                     if self._positions != reached:
                         pauses = pauses_s()
                     await asyncio.sleep(next(pauses))
         except Exception as error:
+            self.outage.note_failure("reading", f"decisions cannot be read: {error}")
             self._watches.fail(error)
             raise
 
@@ -355,8 +372,11 @@ class KafkaConnection(LogConnection):
                         if self._watches.wants(sealed.key):
                             self._watches.deliver(sealed.key, decision_of(topic, sealed, self._decoder))
                     positions[record.partition] = record.offset + 1
+                    self._undecided_since_s.pop(record.partition, None)
                 positions |= fetched.next_offsets
-                self._is_following |= bool(fetched.next_offsets)
+                if fetched.next_offsets:
+                    self._is_following = True
+                    self.outage.note_success("reading")
                 for feed in self._feeds:
                     feed.offer(fetched)
 

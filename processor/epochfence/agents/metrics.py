@@ -1,0 +1,104 @@
+"""The metrics of an agent, for prometheus-client. Calls are counted from the import of this module on."""
+
+import os
+from collections.abc import Iterator
+
+from prometheus_client import Counter, Histogram
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from epochfence.agents.fence import Fence
+from epochfence.agents.tool_options import OPEN_FENCES
+from epochfence.call_view import State
+from epochfence.calls.monitoring.measurement import OUTCOMES, RECORDERS, Measurement
+
+_PREFIX = "epochfence_agent_"
+_GAUGES_OF_AN_AGENT = {
+    "ready": "1 if calls can start, otherwise 0.",
+    "log_age_seconds": "Time since the fence last knew that it had read the whole log.",
+    "running_calls": "Calls that wait or run in this process.",
+}
+_GAUGES_OF_A_TOOL = {
+    "pending_undos": "Calls that are being undone, in all replicas.",
+    "oldest_pending_undo_age_seconds": "Time for which the oldest pending undo has been pending, or 0.",
+    "escalated_calls": "Calls that need an operator, in all replicas.",
+}
+
+_calls = Counter(f"{_PREFIX}calls", "Calls, by what their callers got.", ["agent", "tool", "outcome"], registry=None)
+_overhead = Histogram(
+    f"{_PREFIX}overhead_seconds",
+    "Time that the fence adds to a call that succeeds at its first attempt.",
+    ["agent", "tool"],
+    registry=None,
+    buckets=(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60),
+)
+
+
+def _record(measured: Measurement) -> None:
+    _calls.labels(measured.agent, measured.tool, measured.outcome).inc()
+    if measured.overhead_s is not None:
+        _overhead.labels(measured.agent, measured.tool).observe(measured.overhead_s)
+
+
+RECORDERS.append(_record)
+
+
+class FenceCollector(Collector):
+    """Collects the metrics of all fences of this process, including those that open later. A scrape does no I/O.
+
+    Example:
+
+        from prometheus_client import CollectorRegistry
+
+        from epochfence import Fence
+        from epochfence.agents.metrics import FenceCollector
+
+        registry = CollectorRegistry()
+        registry.register(FenceCollector())
+        with Fence.start([], name="shop"):
+            assert registry.get_sample_value("epochfence_agent_running_calls", {"agent": "shop"}) == 0
+    """
+
+    def collect(self) -> Iterator[Metric]:
+        """The present values."""
+        gauges = {
+            name: GaugeMetricFamily(_PREFIX + name, text, labels=labels)
+            for texts, labels in ((_GAUGES_OF_AN_AGENT, ["agent"]), (_GAUGES_OF_A_TOOL, ["agent", "tool"]))
+            for name, text in texts.items()
+        }
+        for agent, fences in _open_fences().items():
+            healths = [fence.health() for fence in fences]
+            gauges["ready"].add_metric([agent], all(health.ready for health in healths))
+            gauges["log_age_seconds"].add_metric([agent], max(health.log_age for health in healths))
+            gauges["running_calls"].add_metric([agent], sum(health.running_calls for health in healths))
+            for tool, ages_s in _ages_s(fences, State.BEING_UNDONE).items():
+                gauges["pending_undos"].add_metric([agent, tool], len(ages_s))
+                gauges["oldest_pending_undo_age_seconds"].add_metric([agent, tool], max([0, *ages_s.values()]))
+                for outcome in OUTCOMES:
+                    _calls.labels(agent, tool, outcome)  # `increase` misses the first call unless it has seen a 0
+            for tool, ages_s in _ages_s(fences, State.NEEDS_A_PERSON).items():
+                gauges["escalated_calls"].add_metric([agent, tool], len(ages_s))
+        yield from gauges.values()
+        if "PROMETHEUS_MULTIPROC_DIR" not in os.environ:  # otherwise MultiProcessCollector has their sums
+            yield from _calls.collect()
+            yield from _overhead.collect()
+
+
+def _open_fences() -> dict[str, list[Fence]]:
+    """The fences of this process by their name. A series must not appear twice."""
+    by_name: dict[str, list[Fence]] = {}
+    for fence in OPEN_FENCES.copy():
+        if isinstance(fence, Fence) and fence._core.home.is_this_process:
+            by_name.setdefault(fence._core.calls.log.source, []).append(fence)
+    return by_name
+
+
+def _ages_s(fences: list[Fence], state: State) -> dict[str, dict[str, float]]:
+    """Tool -> call_id -> the time for which the call has been in this state."""
+    ages_s: dict[str, dict[str, float]] = {tool: {} for fence in fences for tool in fence.tools}
+    for fence in fences:
+        now_ms = fence._core.calls.log.now_ms()
+        for call in fence._monitor.backlog.in_state(state):
+            tool = call.tool.removeprefix(fence._agent)
+            ages_s.setdefault(tool, {})[call.call_id] = (now_ms - call.changed_at_ms) / 1000
+    return ages_s

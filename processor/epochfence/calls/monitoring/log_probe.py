@@ -1,0 +1,71 @@
+"""Finds out whether the log answers, also while no call is made. It writes nothing to the log."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+
+from epochfence.clients.connections.interface import Connection, LogConnection, require_right_to_write
+from epochfence.clients.connections.outage import outage_of
+from epochfence.clients.round_trip import end_tasks
+from epochfence.errors import EpochfenceError
+from epochfence.protocol.events import Result
+
+_EVERY_S = 2.0
+_ANSWER_S = 4.0
+_STALE_S = 10.0
+_NO_ANSWER = "the log does not answer, or this process lags behind it"
+
+
+class LogProbe:
+    """Reads a file or a cluster to its end at intervals. Any thread may read the properties.
+
+    Other connections are not probed, because a timer would keep a test in virtual time from noticing that it hangs.
+    """
+
+    def __init__(self, connection: Connection, until_current: Callable[[], Awaitable[None]]) -> None:
+        self._connection = connection
+        self._until_current = until_current
+        self._outage = outage_of(connection)
+        self._current_at_s = time.monotonic()
+
+    @property
+    def age_s(self) -> float:
+        """The time since all decisions were last known to be read. At first, the time since the opening."""
+        return time.monotonic() - self._current_at_s if isinstance(self._connection, LogConnection) else 0.0
+
+    @property
+    def problem(self) -> str | None:
+        """Why a call would not get through now, or None."""
+        reason = self._outage.reason
+        if reason is None and self.age_s > _STALE_S:
+            return f"the log was last checked {self.age_s:.0f} s ago: the fence's event loop may be blocked"
+        return reason
+
+    async def run(self) -> None:
+        """Probe until this is cancelled."""
+        while isinstance(self._connection, LogConnection):
+            await asyncio.sleep(_EVERY_S)
+            probing = asyncio.create_task(self._probe(self._connection))
+            try:
+                # A probe is never timed out: its request would stay in a thread, and the next would queue behind it.
+                while not (await asyncio.wait([probing], timeout=_ANSWER_S))[0]:
+                    self._outage.note_failure(self, _NO_ANSWER)
+            finally:
+                await end_tasks([probing])
+
+    def close(self) -> None:
+        """Withdraw the last result, because the connection may serve others on."""
+        self._outage.forget(self)
+
+    async def _probe(self, connection: LogConnection) -> None:
+        began_s = time.monotonic()
+        try:
+            await self._until_current()
+            self._current_at_s = began_s
+            await require_right_to_write(self._connection, Result)
+            connection.require_progress()
+        except EpochfenceError as error:
+            self._outage.note_failure(self, str(error))
+        else:
+            if time.monotonic() - began_s < _ANSWER_S:  # a slower answer is out of date
+                self._outage.note_success(self)
