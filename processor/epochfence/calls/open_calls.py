@@ -139,11 +139,6 @@ class Unfinished:
 
     # ---- equal calls ------------------------------------------------------------------------------------------------
 
-    @property
-    def has_targets(self) -> bool:
-        """Whether any call may have to be waited for."""
-        return bool(self._targets)
-
     def with_target(self, target: Target | None) -> list[str]:
         """The calls with this target that are given up, or open in another process. Some may be over."""
         if target is None:

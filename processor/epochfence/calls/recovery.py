@@ -92,7 +92,7 @@ class CallRecovery(RecoveryPolicy):
         self._unfinished = unfinished
         self._older_replicas = OlderReplicas(calls, unfinished)
         self._connection = calls.connection
-        self._alerts = SharedAlerts(calls)
+        self._alerts = SharedAlerts(calls, on_attention)
         self._agent = agent
         self._began_ms = 0
         """When the log was first read to its end. Earlier decisions may have been skipped."""

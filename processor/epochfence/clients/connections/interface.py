@@ -9,7 +9,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from epochfence.clients.connections.log_reader import Batch as Batch
 from epochfence.clients.connections.log_reader import LogReader
@@ -180,20 +180,6 @@ class Connection(Protocol):
 
         Raises ClusterError if the cluster does not answer, and LogError if there is no such ToolCall.
         """
-
-
-@runtime_checkable
-class KnowsRights(Protocol):
-    """A connection that knows which events the cluster lets it write."""
-
-    async def require_right_to_write(self, kind: type[Event]) -> None:
-        """Raise AccessError if this connection may not write such events.
-
-        The answer is remembered, so this is quick.
-        """
-
-    async def check_rights(self, role: "Role") -> None:
-        """Log the ACLs on topics that the role lacks. Raises AccessError if an agent may not write its events."""
 
 
 async def check_rights(connection: Connection, role: "Role") -> None:
