@@ -26,6 +26,7 @@ from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history import missed_calls
 from epochfence.agents.history.missed_calls import IsKnown, ListedCall, Missed, knows_all
 from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.identity.digests_in_thread import digests_in_thread, known_digests
 from epochfence.agents.scope import call_sites, host_warnings
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.model_calls import answer_or_raise, undelivered
@@ -426,7 +427,9 @@ class Fence(WholeRuns):
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Call a coroutine function behind the fence."""
-        call = self._call(tool, dict(tool.signature.bind(*args, **named).arguments))
+        arguments = dict(tool.signature.bind(*args, **named).arguments)
+        with known_digests(await digests_in_thread(tool, self._in_core[tool.name].name, arguments)):
+            call = self._call(tool, arguments)
         try:
             return call.answer(await call.run(call.body_of(args, named)))
         except NotDone as error:
