@@ -99,7 +99,7 @@ async def test_an_escalated_call_counts_after_a_restart_with_a_journal_until_it_
     await asyncio.sleep(1)
     assert counts(fence) == (0, 0, 1)
     async with shop.cluster.connect() as connection:
-        await Operator(connection, "operator").keep(shop.ids[0])
+        assert [step async for step in Operator(connection, "operator").keep(shop.ids[0])]
     await asyncio.sleep(1)
     assert counts(fence) == (0, 0, 0)
     assert lines("why=kept") == ["INFO an operator has resolved a call"]

@@ -90,6 +90,7 @@ THIRD_PARTY = {
         "mcp",
         "mcp_types",
         "openai",
+        "prometheus_client",
         "pydantic",
         "pydantic_ai",
     },
