@@ -12,7 +12,7 @@ PUBLIC_API = {
     """,
     "epochfence.agents.adapter": """
         CallIdentity ErrorAnswer ListedCall Missed MissedCall ModelCall current_conversation current_model_call
-        MessageKind turn_of
+        MessageKind turn_of without_notes
     """,
     "epochfence.agents.checking": "ToolCheck ToolFinding check_tools",
     "epochfence.agents.fastmcp": "FenceMiddleware",

@@ -1,4 +1,4 @@
-"""The examples of ready-made tools in docs/guides/frameworks.md.
+"""The examples of ready-made tools in docs/frameworks/ready-made-tools.md.
 
 Those of LangChain and ADK run in the environment of ADK.
 """

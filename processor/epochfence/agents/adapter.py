@@ -1,7 +1,7 @@
 """The interface for the adapter of a framework: see docs/guides/adapters.md."""
 
 from epochfence.agents.history.missed_calls import ListedCall, Missed, MissedCall
-from epochfence.agents.history.rules import MessageKind
+from epochfence.agents.history.rules import MessageKind, without_notes
 from epochfence.agents.history.turns import turn_of
 from epochfence.agents.scope.call_sites import (
     CallIdentity,
@@ -22,4 +22,5 @@ __all__ = [
     "current_conversation",
     "current_model_call",
     "turn_of",
+    "without_notes",
 ]

@@ -17,7 +17,7 @@ from contextlib import (
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import TracebackType
+from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
 from epochfence.agents.decorated_coroutines import call_wrapper
@@ -26,6 +26,7 @@ from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history import missed_calls
 from epochfence.agents.history.missed_calls import IsKnown, ListedCall, Missed, knows_all
 from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.history.standing_calls import may_have_standing_calls, naming_standing_calls
 from epochfence.agents.identity.digests_in_thread import digests_in_thread, known_digests
 from epochfence.agents.scope import call_sites, host_warnings
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
@@ -40,6 +41,7 @@ from epochfence.calls.bounded_close import UNWINDING_S, close_within
 from epochfence.calls.labels import is_of_agent
 from epochfence.calls.monitoring.monitor import Health, Monitor
 from epochfence.calls.runtime import WAIT_TIMEOUT_MS
+from epochfence.calls.turn_order import TurnId
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
 from epochfence.clients.bodies import refuse_without_body
@@ -286,25 +288,44 @@ class Fence(WholeRuns):
     def _undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
         return partial(self._core.calls.undo, call_id, asking=call_sites.tools_around(self))
 
-    async def rollback(self, conversation: str, *, after: str | None = None, bookmark: str | None = None) -> TakenBack:
+    async def rollback(
+        self,
+        conversation: str,
+        *,
+        after: str | None = None,
+        bookmark: str | None = None,
+        after_turn: TurnId | EllipsisType | None = ...,
+    ) -> TakenBack:
         """Undo the calls of a conversation, newest first: all, those `after` a call_id, or those after a bookmark.
+
+        `after_turn` is for Edit and Regenerate: the id of the newest chat turn to keep, or None to keep no turn. An
+        unknown id raises UsageError.
 
         See `undo`. Any replica finishes the rollback. A tool that asks for it is not undone itself. Raises
         UnknownConversationError.
         """
-        return await self._core.do(self._rollback(conversation, after, bookmark), "fence.rollback")
+        return await self._core.do(self._rollback(conversation, after, bookmark, after_turn), "fence.rollback")
 
     def rollback_blocking(
-        self, conversation: str, *, after: str | None = None, bookmark: str | None = None
+        self,
+        conversation: str,
+        *,
+        after: str | None = None,
+        bookmark: str | None = None,
+        after_turn: TurnId | EllipsisType | None = ...,
     ) -> TakenBack:
         """`rollback` for a program without an event loop."""
-        return self._core.wait_for(self._rollback(conversation, after, bookmark), "fence.rollback_blocking")
+        return self._core.wait_for(self._rollback(conversation, after, bookmark, after_turn), "fence.rollback_blocking")
 
     def _rollback(
-        self, conversation: str, after: str | None, bookmark: str | None
+        self, conversation: str, after: str | None, bookmark: str | None, after_turn: TurnId | EllipsisType | None
     ) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
         asking = call_sites.tools_around(self)
-        return partial(self._core.calls.rollback, conversation, after=after, bookmark=bookmark, asking=asking)
+        if isinstance(after_turn, EllipsisType):
+            return partial(self._core.calls.rollback, conversation, after=after, bookmark=bookmark, asking=asking)
+        if after is not None or bookmark is not None:
+            raise UsageError("after_turn cannot be combined with after or bookmark. Nothing was undone")
+        return partial(self._core.calls.rollback_after_turn, conversation, after_turn, asking)
 
     async def calls_of(self, conversation: str) -> list[ListedCall]:
         """The calls of a conversation that the log remembers, oldest first."""
@@ -353,7 +374,13 @@ class Fence(WholeRuns):
         except Exception as raised:  # noqa: BLE001 - raised again by answer_or_raise
             error = raised
         told = [await inside.take_back() for inside in undelivered(site.asked[-1], answer, error)]
-        return answer_or_raise(site.asked[-1], answer, error, told)
+        try:
+            return answer_or_raise(site.asked[-1], answer, error, told)
+        except NotDone as not_done:
+            if not may_have_standing_calls(site):
+                raise
+            naming = partial(naming_standing_calls, self._reader(), site, not_done)
+            raise await self._core.do(naming, call.name) from not_done.__cause__
 
     def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
         """`around` for a thread."""
@@ -366,7 +393,13 @@ class Fence(WholeRuns):
         except Exception as raised:  # noqa: BLE001 - raised again by answer_or_raise
             error = raised
         told = [inside.take_back_blocking() for inside in undelivered(site.asked[-1], answer, error)]
-        return answer_or_raise(site.asked[-1], answer, error, told)
+        try:
+            return answer_or_raise(site.asked[-1], answer, error, told)
+        except NotDone as not_done:
+            if not may_have_standing_calls(site):
+                raise
+            naming = partial(naming_standing_calls, self._reader(), site, not_done)
+            raise self._core.wait_for(naming, call.name) from not_done.__cause__
 
     async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all) -> Missed:
         """The news that the model must get before it is asked again: lost calls, and calls that were rolled back.

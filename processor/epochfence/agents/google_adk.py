@@ -24,8 +24,8 @@ from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
 from epochfence.agents.framework_tools import Question, adk_tool_behind, unknown_tool
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
-from epochfence.agents.history.turns import Turn, turn_of
+from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.agents.tool_options import tool_of
 from epochfence.errors import extra
@@ -59,6 +59,7 @@ class FencePlugin(BasePlugin):
 
     Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
+    A run declares its turn with both `turn` and `after` in `RunConfig.custom_metadata`.
     """
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
@@ -109,10 +110,10 @@ class FencePlugin(BasePlugin):
         """
         context = callback_context
         llm_request.contents = _for_this_agent(llm_request.contents, context.session)
-        if self._restore == "nothing":
-            return
         history = _history_of(context.session, _in_force(context.session.events), context, llm_request.tools_dict)
         found = await restoring.restored(self._fence, history, self._restore)
+        if self._restore == "nothing":
+            return
 
         bridge = _text("model", history_rules.BRIDGE)
         added = []
@@ -142,7 +143,7 @@ class FencePlugin(BasePlugin):
         if self._restore == "nothing" or not said or said[-1].error_code:
             return
         if _kind_of(said[-1]) in (MessageKind.MODEL, MessageKind.ANSWER) and said[-1].is_final_response():
-            history = _history_of(session, events)
+            history = replace(_history_of(session, events), turn=_turn_of(events, invocation_context))
             await restoring.end_turn(self._fence, history, history.bookmark)
 
 
@@ -229,7 +230,7 @@ async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], t
         args,
         tool=fence.tool_of(tool),
         asks=(Question,),
-        turn=lambda: _turn_of(_in_force(tool_context.session.events)),
+        turn=lambda: _turn_of(_in_force(tool_context.session.events), tool_context),
     )
     try:
         return await fence.around(call, handler)
@@ -281,15 +282,25 @@ def _history_of(
         tools,
         keeps_ids=False,
         successes=[call_id for event in events for call_id in (event.custom_metadata or {}).get(_SUCCESSES, ())],
-        turn=_turn_of(events),
+        turn=_turn_of(events, context),
+        answers_to=lambda tool_call_id: [one.response for one in _answers_in(events[mark:]) if one.id == tool_call_id],
         inserts_earlier_calls=True,
     )
 
 
-def _turn_of(events: Sequence[Event]) -> Turn | None:
-    return turn_of(
-        (_kind_of(event), "".join(map(_text_of, event.content.parts or ()))) for event in events if event.content
-    )
+def _turn_of(events: Sequence[Event], context: Any) -> Turn | None:
+    """`context` is that of a callback or of the run, or None."""
+    ids = None
+    if context is not None:
+        ids = TurnIds.of_run(context.run_config and context.run_config.custom_metadata, context.invocation_id)
+    messages = [Message(_kind_of(event), event.content.parts or []) for event in events if event.content]
+    return turn_of_messages(messages, _CONTENT, ids)
+
+
+_CONTENT = ContentReader[list[Part]](
+    text=lambda parts: "".join(map(_text_of, parts)),
+    attachments=lambda parts: [part for part in parts if part.inline_data or part.file_data],
+)
 
 
 def _kind_of(event: Event) -> MessageKind:

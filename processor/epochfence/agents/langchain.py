@@ -1,6 +1,6 @@
 """A fence for the tools of a LangChain or LangGraph agent.
 
-docs/guides/frameworks.md also shows a graph of your own, and a return to an earlier checkpoint.
+docs/frameworks/langchain.md also shows a graph of your own, and a return to an earlier checkpoint.
 
 Example:
 
@@ -28,7 +28,7 @@ Example:
     assert ended["messages"][2].content == "booked"
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from copy import copy
@@ -49,7 +49,9 @@ from epochfence.agents.history.langchain_messages import (
     with_bookmark,
     with_repairs,
 )
+from epochfence.agents.history.langgraph_streams import hide_from_updates
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
+from epochfence.agents.history.turns import TurnIds
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope import call_sites
 from epochfence.agents.tool_options import FencedTool
@@ -71,6 +73,7 @@ with extra("langchain"):
     from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
     from langchain_core.tools import BaseTool, StructuredTool
     from langchain_core.tracers.context import register_configure_hook
+    from langgraph.config import get_config
     from langgraph.errors import GraphBubbleUp
     from langgraph.prebuilt.tool_node import ToolCallRequest, ToolInvocationError
     from langgraph.types import Command, StateSnapshot
@@ -93,6 +96,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
+    A run declares its turn with both `turn` and `after` in `config["configurable"]`.
     """
 
     state_schema = _BookmarkState
@@ -181,7 +185,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             tool=tool,
             asks=(GraphBubbleUp,),
             rebuild=tuple if _has_artifact(request.tool) else None,
-            turn=partial(langchain_messages.turn_in, request.state),
+            turn=partial(langchain_messages.turn_in, request.state, request.runtime.config),
         )
 
     # ---- the model ------------------------------------------------------------------------------------------------
@@ -206,7 +210,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             response = await handler(request.override(messages=ours.completed(request.messages)))
         if _is_final(response.result):
             await restoring.end_turn(self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result))
-        return _extended(response, ours.finish(), ours.found.bookmark)
+        return _extended(response, ours, request.state)
 
     def wrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
@@ -230,7 +234,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             restoring.end_turn_blocking(
                 self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result)
             )
-        return _extended(response, ours.finish(), ours.found.bookmark)
+        return _extended(response, ours, request.state)
 
     def model_node(
         self, model: Runnable[Any, Any], *, tools: Collection[str] | None = None
@@ -272,13 +276,46 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 restoring.end_turn_blocking(self._fence, ours.history, ours.found.bookmark, reply=_final_text([reply]))
             return update(ours, reply)
 
-        return RunnableLambda(ask_blocking, ask, name="model")
+        return _ModelNode(ask_blocking, ask, name="model")
 
     def _request(self, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> ModelNodeRun | None:
         """None if the history is left as it is."""
-        if self._restore == "nothing" or langchain_messages.thread_of(config) is None:
+        if langchain_messages.thread_of(config) is None:
             return None
-        return ModelNodeRun(self._fence, state, config, tools)
+        if self._restore != "nothing":
+            return ModelNodeRun(self._fence, state, config, tools)
+        if TurnIds.of_run(config.get("configurable"), None):
+            return _OnlyRecordsItsTurn(self._fence, state, config, tools)
+        return None
+
+
+class _OnlyRecordsItsTurn(ModelNodeRun):
+    """A run with `restore="nothing"` and with turn ids, which a rollback needs."""
+
+    def completed(self, messages: Sequence[Any]) -> list[Any]:
+        return list(messages)
+
+    def finish(self) -> list[Any]:
+        return []
+
+
+class _ModelNode(RunnableLambda[Any, dict[str, Any]]):
+    """A RunnableLambda gives its function a copy of the task's config, and `hide_from_updates` needs the original."""
+
+    transform = Runnable.transform
+    atransform = Runnable.atransform
+    stream = Runnable.stream
+    astream = Runnable.astream
+
+    def invoke(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> dict[str, Any]:
+        update: dict[str, Any] = super().invoke(input, config, **options)
+        hide_from_updates(update["messages"][:-1], messages_of(input), config or {})
+        return update
+
+    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> dict[str, Any]:
+        update: dict[str, Any] = await super().ainvoke(input, config, **options)
+        hide_from_updates(update["messages"][:-1], messages_of(input), config or {})
+        return update
 
 
 def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTheLoopMiddleware[Any, Any, Any]:
@@ -374,7 +411,10 @@ def _counting_tries(request: ToolCallRequest) -> Iterator[None]:
 
 
 def _ends_the_turn(request: ToolCallRequest) -> bool:
-    return getattr(request.tool, "return_direct", False) and langchain_messages.turn_in(request.state) is not None
+    if not getattr(request.tool, "return_direct", False):
+        return False
+    turn = langchain_messages.turn_in(request.state, request.runtime.config)
+    return turn is not None and turn.texts() is not None
 
 
 def _request_of_node(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:
@@ -550,6 +590,9 @@ def _is_bad_request(error: Exception) -> bool:
     return any(getattr(one, name, None) == 400 for one in errors for name in ("status_code", "code"))
 
 
-def _extended(response: ModelResponse[Any], update: list[Any], bookmark: str | None) -> ExtendedModelResponse[Any]:
+def _extended(response: ModelResponse[Any], ours: ModelNodeRun, state: Any) -> ExtendedModelResponse[Any]:
+    bookmark = ours.found.bookmark
+    update = ours.finish()
+    hide_from_updates(update, messages_of(state), get_config())
     result = [*update, *(with_bookmark(message, bookmark) for message in response.result)]
     return ExtendedModelResponse(replace(response, result=result), Command(update={BOOKMARK: bookmark}))

@@ -1,30 +1,39 @@
 """The fence for a hand-written tool loop on a provider's SDK. The program keeps its loop, its client and its messages.
 
-docs/guides/frameworks.md shows a complete loop.
+docs/frameworks/tool-loop.md shows a complete loop.
 """
 
 import inspect
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import provider_messages, rules
 from epochfence.agents.history.model_messages import NotDone, no_effect
-from epochfence.agents.history.provider_messages import MessageFormat, object_in, text_item, text_of
-from epochfence.agents.history.rules import AskedCall, MessageKind
-from epochfence.agents.history.turns import Turn, turn_of_messages
+from epochfence.agents.history.provider_messages import (
+    CONTENT,
+    MessageFormat,
+    content_of,
+    object_in,
+    text_item,
+    text_of,
+)
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.values.answers import NOT_STORED, stored_answer
+from epochfence.agents.values.model_arguments import InvalidArgumentsError, validated
 from epochfence.agents.values.serialization import Form
 from epochfence.calls import TakenBack
+from epochfence.calls.turn_order import TurnId, digest_of
+from epochfence.clients.function_runner import in_thread_of
 from epochfence.errors import UsageError, must_be
-from epochfence.system.annotations import signature_of
-from epochfence.system.threads import caller_threads
 
 __all__ = ["ToolLoop"]
 
@@ -47,14 +56,26 @@ def _as_text(name: str, answer: Any) -> str:
 _UNTYPED = Form(_as_text, "")
 
 
+class _Reply(NamedTuple):
+    """The facts that the calls of one reply share. `messages` is a copy of the list at its first call."""
+
+    response_id: str
+    messages: list[Any]
+    turn: Turn | None
+    step: str
+
+
 class ToolLoop:
     """One turn of a hand-written loop. Each method has a `_blocking` form for a program without an event loop.
 
     - `messages`: the list that the program sends and appends to. `restore` changes it in place.
     - `tools`: the model's functions, fenced or not. A mapping gives them other names.
+    - `turn`: the id of the user's message. An equal id is a retry.
+    - `after`: the `turn` of the newest turn that the application has stored, or None.
     - `api`: the format of the messages.
-    - `render`: gets a tool's name and its answer, also a restored one, and returns the text for the model.
+    - `render`: gets a tool's name and its answer, also a restored one, and returns a text or a list of content blocks.
     - `restore`: "notes" adds lost calls as a text, and "nothing" leaves the messages as they are.
+    - `validate`: True also refuses a wrong value of a plain type, such as `int`. False converts no argument.
 
     Example:
 
@@ -81,8 +102,11 @@ class ToolLoop:
         tools: Iterable[Callable[..., Any]] | Mapping[str, Callable[..., Any]],
         *,
         api: Literal["chat.completions", "responses", "anthropic"] = "chat.completions",
-        render: Callable[[str, Any], str] = _as_text,
+        render: Callable[[str, Any], str | list[Any]] = _as_text,
         restore: Restore = "calls",
+        turn: TurnId | None = None,
+        after: TurnId | None = None,
+        validate: bool | None = None,
     ) -> None:
         must_be(str, conversation=conversation)
         if not conversation:
@@ -98,6 +122,11 @@ class ToolLoop:
         self._format = _FORMATS[api]
         self._render = render
         self._restore = restoring.checked(restore)
+        self._ids = TurnIds.declared(turn, after)
+        self._validate = validate
+        self._reply: _Reply | None = None
+        self._open_calls: list[str] = []
+        """The calls since the bookmark for which `call` has returned no answer."""
         self._bookmark: str | None = None
         self._has_asked = False
         self._answered: Counter[tuple[str, str]] = Counter()
@@ -115,18 +144,19 @@ class ToolLoop:
         history = self._history()
         self._add(history, restoring.restored_blocking(self._fence, history, self._restore))
 
-    def _turn(self) -> Turn | None:
-        return turn_of_messages(self._format.read(self._messages), text_of)
+    def _turn_of(self, messages: list[Message[Any]]) -> Turn | None:
+        return turn_of_messages(messages, CONTENT, self._ids)
 
     def _history(self, *, is_earlier: bool = False) -> History:
         """`is_earlier`: the program may have cut the messages, so this loop's bookmark says nothing of them."""
         messages = self._format.read(self._messages)
         names: dict[str, str] = {}
+        called = dict(self._answered.keys())  # the provider may keep the calls themselves
         answered: Counter[tuple[str, str]] = Counter()
         for message in messages:
             names.update((call.tool_call_id, call.name) for call in message.calls)
-            if message.answers in names and not rules.is_stand_in(text_of(message.item)):
-                answered[message.answers, names[message.answers]] += 1
+            if message.answers is not None and not rules.is_stand_in(text_of(message.item)):
+                answered[message.answers, names.get(message.answers) or called.get(message.answers, "")] += 1
         if self._has_asked and not is_earlier:
             answered &= self._answered  # the program may have made up an answer after a timeout of its own
         return History(
@@ -138,43 +168,54 @@ class ToolLoop:
             tools=self._tools,
             unanswered=rules.unanswered(messages),
             keeps_ids=False,
-            turn=self._turn(),
+            turn=self._turn_of(messages),
             inserts_earlier_calls=True,
-            has_answer=self._has_answer,
+            has_answer=partial(self._has_answer, messages),
             messages=messages,
+            answers_to=None if self._has_asked else partial(_answers_to, messages),
         )
 
-    def _has_answer(self, call: MissedCall) -> bool:
-        messages = self._format.read(self._messages)
-        texts = {text_of(message.item) for message in messages if message.answers == call.tool_call_id}
-        without_notes = {text.partition(rules.HEADING)[0].strip() for text in texts}
-        return call.is_direct and without_notes == {self._restored_text(call, Restored()).strip()}
+    def _has_answer(self, messages: list[Message[Any]], call: MissedCall) -> bool:
+        def comparable(content: Any) -> Any:
+            if isinstance(content, str):
+                return rules.without_notes(content).strip()
+            blocks = [block for block in content or () if rules.HEADING not in str(block)]
+            item = {"content": blocks}
+            return blocks if CONTENT.attachments(item) else text_of(item).strip()
+
+        answers = _answers_to(messages, call.tool_call_id)
+        if not call.is_direct or not answers:
+            return False
+        restored = comparable(self._restored_answer(call, Restored()))
+        return all(comparable(answer) == restored for answer in answers)
 
     def _add(self, history: History, found: Restored) -> None:
         self._bookmark = found.bookmark
         self._has_asked = True
         self._answered.clear()
+        self._open_calls = []
+        self._reply = None
         if self._restore == "nothing":
             return
         form = self._format
         added = []
         for asked, call in reversed(found.for_each(history.unanswered)):
-            text = rules.stand_in() if call is None else self._restored_text(call, found)
+            text = rules.stand_in() if call is None else self._restored_answer(call, found)
             added.append(form.answer(asked.tool_call_id, text))
         bridge = text_item("assistant", rules.BRIDGE)
-        if form.needs_bridge and rules.lacks_bridge(form.read([*self._messages, *added])):
+        if form.needs_bridge and rules.lacks_bridge([*history.messages, *form.read(added)]):
             added.append(bridge)
         if found.note:
             added.append(text_item("user", found.note))
         for call in found.calls:
             added.append(form.call(AskedCall(call.tool_call_id, call.name, call.arguments)))
-            added.append(form.answer(call.tool_call_id, self._restored_text(call, found)))
-        messages = form.read([*self._messages, *added])
+            added.append(form.answer(call.tool_call_id, self._restored_answer(call, found)))
+        messages = [*history.messages, *form.read(added)]
         arranged = rules.arranged(messages, form.translated(bridge), text_item)
         if added or arranged != messages:
             self._messages[:] = form.write(arranged)
 
-    def _restored_text(self, call: MissedCall, found: Restored) -> str:
+    def _restored_answer(self, call: MissedCall, found: Restored) -> str | list[Any]:
         if call.error is not None:
             return str(call.error)
         try:
@@ -185,33 +226,40 @@ class ToolLoop:
 
     # ---- for each tool call -----------------------------------------------------------------------------------------
 
-    async def call(self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str) -> str:
-        """Run a tool call of the model, and return the text that answers it. A plain function runs in a thread.
+    async def call(self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str) -> Any:
+        """Run a tool call of the model, and return the text that answers it, or the content blocks of `render`.
 
-        Equal ids and arguments after the same messages are the same call, in every process. Raises FenceAwayError, and
-        the errors of a tool that is not fenced.
+        A plain function runs in a thread. Equal ids and arguments at the same place of a turn are the same call, in
+        every process. Raises FenceAwayError, and the errors of a tool that is not fenced.
         """
-        try:
-            call, function = self._prepared(name, arguments, response_id, tool_call_id)
-            text = self._render(name, await self._fence.around(call, partial(_awaited, function)))
-        except NotDone as error:
-            text = str(error)
-        self._answered[tool_call_id or "", name] += 1
-        return text
+        with self._answering(tool_call_id, name):
+            try:
+                call, function = self._prepared(name, arguments, response_id, tool_call_id)
+                return self._render(name, await self._fence.around(call, partial(_awaited, name, function)))
+            except NotDone as error:
+                return str(error)
 
     def call_blocking(
         self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str
-    ) -> str:
+    ) -> Any:
         """`call` for a program without an event loop. The tool must be a plain function."""
         if inspect.iscoroutinefunction(self._tools.get(name)):
             raise UsageError(f"{name} is `async def`: write `await loop.call(…)`")
-        try:
-            call, function = self._prepared(name, arguments, response_id, tool_call_id)
-            text = self._render(name, self._fence.around_blocking(call, function))
-        except NotDone as error:
-            text = str(error)
+        with self._answering(tool_call_id, name):
+            try:
+                call, function = self._prepared(name, arguments, response_id, tool_call_id)
+                return self._render(name, self._fence.around_blocking(call, function))
+            except NotDone as error:
+                return str(error)
+
+    @contextmanager
+    def _answering(self, tool_call_id: str, name: str) -> Iterator[None]:
+        """A call whose block is cancelled, or raises, stays open."""
+        open_calls = self._open_calls
+        open_calls.append(tool_call_id)
+        yield
+        open_calls.remove(tool_call_id)
         self._answered[tool_call_id or "", name] += 1
-        return text
 
     def _prepared(
         self, name: str, arguments: str | Mapping[str, Any], response_id: str, tool_call_id: str
@@ -226,45 +274,83 @@ class ToolLoop:
         if given is None:
             raise no_effect(name, None, "its arguments are not a JSON object")
         try:
-            signature_of(function).bind(**given)
-        except TypeError as error:
+            values = validated(function, given, validate=self._validate)
+        except InvalidArgumentsError as error:
             raise no_effect(name, None, str(error)) from None
-        identity = partial(
-            CallIdentity, self._conversation, f"{response_id} {self._position()}", tool_call_id or "none"
+        reply = self._reply_with(response_id)
+        call = ModelCall(
+            identity=partial(CallIdentity, self._conversation, reply.step, tool_call_id or "none"),
+            name=name,
+            tool_call_id=tool_call_id or "",
+            arguments=given,
+            tool=self._fence.tool_of(function),
+            turn=lambda: reply.turn,
+            was_unconverted=any(values[key] is not given[key] for key in given),
         )
-        tool = self._fence.tool_of(function)
-        return ModelCall(identity, name, tool_call_id or "", given, tool=tool, turn=self._turn), partial(
-            function, **given
-        )
+        return call, partial(function, **values)
 
-    def _position(self) -> str:
-        """Names the newest reply by the history before it, because some servers send constant ids."""
-        turn = self._turn()
-        replies = sum(message.kind is MessageKind.MODEL for message in self._format.read(self._messages))
-        return f"{turn and turn.salted(self._conversation).request.key} {replies}"
+    def _reply_with(self, response_id: str) -> _Reply:
+        """The history is read once for all calls of a reply."""
+        reply = self._reply
+        if reply is None or reply.response_id != response_id or not self._has_only_gained_answers(reply.messages):
+            messages = self._format.read(self._messages)
+            turn = self._turn_of(messages)
+            step = f"{response_id} {self._position(messages, turn)}"
+            reply = self._reply = _Reply(response_id, list(self._messages), turn, step)
+        return reply
+
+    def _has_only_gained_answers(self, before: list[Any]) -> bool:
+        added = self._format.read(self._messages[len(before) :])
+        return self._messages[: len(before)] == before and all(one.kind is MessageKind.ANSWER for one in added)
+
+    def _position(self, messages: list[Message[Any]], turn: Turn | None) -> str:
+        """Names the newest reply by its turn and its number, because some servers send constant ids."""
+        kinds = [message.kind for message in messages]
+        if self._ids is not None:
+            request = max((at for at, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
+            return f"{digest_of(self._conversation, self._ids.turn)} {kinds[request:].count(MessageKind.MODEL)}"
+        texts = turn and turn.texts()
+        key = texts and texts.without_older().salted(self._conversation).request.key
+        return f"{key} {kinds.count(MessageKind.MODEL)}"
 
     # ---- after the final reply --------------------------------------------------------------------------------------
 
     async def end_turn(self) -> None:
-        """Record that the model has received the turn's calls. Store its reply first."""
-        await restoring.end_turn(self._fence, History(self._conversation, turn=self._turn()), self._bookmark)
+        """Record that the model has received the turn's calls. Store its reply first.
+
+        A turn that was stopped during a call has not ended, so this does nothing then.
+        """
+        await restoring.end_turn(self._fence, self._ended(), self._bookmark)
 
     def end_turn_blocking(self) -> None:
         """`end_turn` for a program without an event loop."""
-        restoring.end_turn_blocking(self._fence, History(self._conversation, turn=self._turn()), self._bookmark)
+        restoring.end_turn_blocking(self._fence, self._ended(), self._bookmark)
+
+    def _ended(self) -> History:
+        if self._open_calls:
+            return History(self._conversation)
+        return History(self._conversation, turn=self._turn_of(self._format.read(self._messages)))
 
     async def rewind(self) -> TakenBack:
-        """Roll back the calls that were made after `messages`, which are an earlier history.
+        """Roll back the calls that were made after the turn `after`, or else after `messages`, an earlier history.
 
-        Raises UsageError, and undoes nothing, if the log does not show where they end.
+        Raises UsageError, and undoes nothing, if the log does not show that place.
         """
+        if self._ids is not None and self._ids.after is not None:
+            return await self._fence.rollback(self._conversation, after_turn=self._ids.after)
         return await restoring.rollback_to(self._fence, self._history(is_earlier=True))
 
     def rewind_blocking(self) -> TakenBack:
         """`rewind` for a program without an event loop."""
+        if self._ids is not None and self._ids.after is not None:
+            return self._fence.rollback_blocking(self._conversation, after_turn=self._ids.after)
         return restoring.rollback_to_blocking(self._fence, self._history(is_earlier=True))
 
 
-async def _awaited(function: Callable[[], Any]) -> Any:
-    answer = function() if inspect.iscoroutinefunction(function) else await caller_threads.start(function)
+def _answers_to(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:
+    return [content_of(message.item) for message in messages if message.answers == tool_call_id]
+
+
+async def _awaited(name: str, function: Callable[[], Any]) -> Any:
+    answer = function() if inspect.iscoroutinefunction(function) else await in_thread_of(name, function)
     return await answer if inspect.isawaitable(answer) else answer

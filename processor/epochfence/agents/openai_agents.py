@@ -42,9 +42,11 @@ from epochfence.agents.framework_tools import invoker_of
 from epochfence.agents.history import openai_agents_items
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.provider_messages import object_in
-from epochfence.agents.restoring import Restore
+from epochfence.agents.history.turns import Turn, TurnIds
+from epochfence.agents.restoring import History, Restore
 from epochfence.agents.tool_options import FencedTool, tool_of
 from epochfence.calls.rollback import TakenBack
+from epochfence.calls.turn_order import TurnId
 from epochfence.errors import UsageError, extra, must_be
 from epochfence.logger import Log
 
@@ -133,8 +135,7 @@ def _enclose(
         if tool is not None and _filter_of(context) is None:
             _warn_that_nothing_is_restored()
         identity = cache(partial(_identity_of, context, scope))  # a sub-agent's requests change the run's count
-        request = _REQUEST.get()
-        turn = None if request is None else request.turn
+        turn = _turn_of(context)
         call = ModelCall(
             identity,
             context.tool_name,
@@ -168,6 +169,19 @@ def _warn_that_nothing_is_restored() -> None:
     )
 
 
+def _ids_of(context: ToolContext[Any]) -> TurnIds | None:
+    restores = _filter_of(context)
+    return None if restores is None else restores.ids
+
+
+def _turn_of(context: ToolContext[Any]) -> Turn | None:
+    """A run that resumes after an approval has made no request yet."""
+    if ids := _ids_of(context):
+        return Turn(ids)
+    request = _REQUEST.get()
+    return None if request is None else request.turn
+
+
 def _identity_of(context: ToolContext[Any], scope: Scope | None) -> CallIdentity:
     """The identity: the conversation, the model's response, the tool_call_id, and the number among the run's equal
     calls.
@@ -186,6 +200,8 @@ def _identity_of(context: ToolContext[Any], scope: Scope | None) -> CallIdentity
     if not where:
         raise UsageError("name the conversation, which is the group_id: Runner.run(…, run_config=fenced_run(fence, …))")
     said = json.dumps([context.turn_input, context.tool_name, context.tool_arguments], sort_keys=True, default=repr)
+    if ids := _ids_of(context):
+        said += json.dumps(ids.turn)
     response = f"{hashlib.sha256(said.encode()).hexdigest()} {context.usage.requests}"
     identity = CallIdentity(where, response, context.tool_call_id)
     return replace(identity, ordinal=_ordinal_of(context, identity))
@@ -216,7 +232,14 @@ def _ordinal_of(context: ToolContext[Any], identity: CallIdentity) -> int:
 
 
 def fenced_run(
-    fence: Fence, conversation: str, *, session: Session | None = None, restore: Restore = "calls", **options: Any
+    fence: Fence,
+    conversation: str,
+    *,
+    session: Session | None = None,
+    restore: Restore = "calls",
+    turn: TurnId | None = None,
+    after: TurnId | None = None,
+    **options: Any,
 ) -> RunConfig:
     """A RunConfig that names the conversation. It takes the options of RunConfig.
 
@@ -225,6 +248,7 @@ def fenced_run(
     - `session`: the session of the run. The additions are stored in it, and a call that it has is never missing, even
       if the run reads only its newest items. Without a session, the additions are stored in the log.
     - `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
+    - `turn`, `after`: the id of the user's message, and the `turn` of the newest turn that the application has stored.
     """
     must_be(str, conversation=conversation)
     if not conversation:
@@ -232,7 +256,9 @@ def fenced_run(
     if options.setdefault("group_id", conversation) != conversation:
         raise UsageError("the conversation is the run's group_id: leave group_id out")
     then = options.pop("call_model_input_filter", None)
-    restores = _RestoringFilter(fence, conversation, session, restoring.checked(restore), then)
+    restores = _RestoringFilter(
+        fence, conversation, session, restoring.checked(restore), TurnIds.declared(turn, after), then
+    )
     return RunConfig(call_model_input_filter=restores, **options)
 
 
@@ -253,6 +279,7 @@ class _RestoringFilter:
     conversation: str
     session: Session | None
     restore: Restore
+    ids: TurnIds | None
     then: Callable[[CallModelData[Any]], Any] | None
 
     async def __call__(self, data: CallModelData[Any]) -> ModelInputData:
@@ -268,13 +295,14 @@ class _RestoringFilter:
         return answer
 
     async def _restored(self, data: CallModelData[Any]) -> list[Any]:
-        if self.restore == "nothing":
-            _REQUEST.set(None)
-            return data.model_data.input
-        restorer = openai_agents_items.RequestRestorer(self.fence, self.conversation, self.session, data)
-        _REQUEST.set(restorer)
-        _watch_final_output(data.agent)
+        restorer = openai_agents_items.RequestRestorer(self.fence, self.conversation, self.session, data, self.ids)
         try:
+            if self.restore == "nothing":
+                _REQUEST.set(None)
+                await restoring.restored(self.fence, History(self.conversation, turn=restorer.turn), "nothing")
+                return data.model_data.input
+            _REQUEST.set(restorer)
+            _watch_final_output(data.agent)
             return await restorer.request(self.restore)
         except FenceAwayError as error:
             raise RunEndsError(str(error)) from error

@@ -36,8 +36,8 @@ from epochfence.agents.framework_tools import FENCED_AS, requested, unknown_tool
 from epochfence.agents.history import recorded_answer
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
-from epochfence.agents.history.turns import Turn, turn_of
+from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.agents.tool_options import FencedTool, tool_of
 from epochfence.calls.rollback import TakenBack
@@ -55,6 +55,7 @@ with extra("pydantic-ai"):
         ToolRetryError,
     )
     from pydantic_ai.messages import (
+        CachePoint,
         ModelMessage,
         ModelMessagesTypeAdapter,
         ModelRequest,
@@ -94,6 +95,7 @@ class FenceCapability(AbstractCapability[Any]):
 
     Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
+    A run declares its turn with both `turn` and `after` in its `metadata`.
     """
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
@@ -144,7 +146,7 @@ class FenceCapability(AbstractCapability[Any]):
             rebuild=_as_returned,
             earlier=(lambda: map(_of_renamed, earlier())) if is_renamed else earlier,
             conversation=lambda: ctx.conversation_id,
-            turn=lambda: _turn_of(ctx.messages),
+            turn=lambda: _turn_of(ctx.messages, _ids_of(ctx)),
         )
         try:
             return await self._fence.around(asked, lambda: handler(args))
@@ -163,7 +165,9 @@ class FenceCapability(AbstractCapability[Any]):
         _put_back_answers(ctx.messages, request_context)
         _put_back_notes(ctx.messages, request_context)
         tools = {tool.name for tool in request_context.model_request_parameters.function_tools}
-        history = _history_of(ctx.conversation_id, ctx.messages, tools)
+        history = _history_of(ctx.conversation_id, ctx.messages, tools, _ids_of(ctx))
+        if ctx.messages[_newest_response(ctx.messages)].run_id != ctx.run_id:  # the run has answered no call yet
+            history = replace(history, answers_to=partial(_answers_to, ctx.messages))
         found = await restoring.restored(self._fence, history, self._restore)
 
         in_place = await self._answer_in_place(history.unanswered, found, ctx, request_context)
@@ -358,14 +362,17 @@ def _response_with(ctx: RunContext[Any], call: ToolCallPart) -> tuple[int, Model
 
 
 def _history_of(
-    conversation: str | None, messages: Sequence[ModelMessage], tools: Collection[str] | None = None
+    conversation: str | None,
+    messages: Sequence[ModelMessage],
+    tools: Collection[str] | None = None,
+    ids: TurnIds | None = None,
 ) -> History:
     marks = [(at, mark) for at, one in enumerate(messages) if (mark := (one.metadata or {}).get(BOOKMARK))]
     at, bookmark = marks[-1] if marks else (-1, None)
     parts = [part for message in messages[at + 1 :] for part in message.parts]
     answered = [(part.tool_call_id, part.tool_name or "") for part in parts if _is_answer(part)]
     said = [text for message in messages for part in message.parts for text in _texts_in(part)]
-    ids = {part.tool_call_id for message in messages for part in message.parts if isinstance(part, ToolCallPart)}
+    used = {part.tool_call_id for message in messages for part in message.parts if isinstance(part, ToolCallPart)}
     successes = [call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES, ())]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
     return History(
@@ -373,28 +380,39 @@ def _history_of(
         bookmark,
         answered,
         said,
-        ids,
+        used,
         tools,
         _unanswered(messages),
         successes=successes,
-        turn=_turn_of(messages),
+        turn=_turn_of(messages, ids),
         inserts_earlier_calls=ends_with_prompt,
     )
 
 
-def _turn_of(messages: Sequence[ModelMessage]) -> Turn | None:
-    said = []
-    for message in messages:
-        if isinstance(message, ModelResponse):
-            kind = MessageKind.RESTORED if _ADDED in (message.metadata or {}) else MessageKind.MODEL
-            said.append((kind, message.text or ""))
-        texts = [_text_of(part) for part in message.parts if isinstance(part, UserPromptPart)]
-        said += [(history_rules.kind_of_text(MessageKind.USER, text), text) for text in texts]
-    return turn_of(said)
+def _ids_of(ctx: RunContext[Any]) -> TurnIds | None:
+    return TurnIds.of_run(ctx.metadata, ctx.run_id)
+
+
+def _turn_of(messages: Sequence[ModelMessage], ids: TurnIds | None) -> Turn | None:
+    translated = [part for message in messages for part in _translated(message)]
+    return turn_of_messages(translated, ContentReader(_said_in, _attachments_of), ids)
+
+
+def _said_in(item: ModelResponse | UserPromptPart) -> str:
+    return _text_of(item) if isinstance(item, UserPromptPart) else item.text or ""
+
+
+def _attachments_of(part: UserPromptPart) -> list[Any]:
+    return [item for item in _items_of(part.content) if not isinstance(item, str | CachePoint)]
+
+
+def _answers_to(messages: Sequence[ModelMessage], tool_call_id: str) -> list[Any]:
+    answers = [part for message in messages for part in message.parts if _is_answer(part)]
+    return [answer.content for answer in answers if answer.tool_call_id == tool_call_id]
 
 
 def _translated(message: ModelMessage) -> list[Message[Any]]:
-    """A response, or each part of a request, as a rewind sees it."""
+    """A response, or each part of a request, as the rules see it."""
     if isinstance(message, ModelResponse):
         kind = MessageKind.RESTORED if _ADDED in (message.metadata or {}) else MessageKind.MODEL
         calls = [AskedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]

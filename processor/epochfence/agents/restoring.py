@@ -16,16 +16,17 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.missed_calls import Audience, ListedCall, Missed, MissedCall, MissedCallsReader, News
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.history.placement import KeptHistory
-from epochfence.agents.history.rewinding import bookmark_at_end
+from epochfence.agents.history.own_answers import AnswersTo
 from epochfence.agents.history.rules import AskedCall, Message
+from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL
 from epochfence.agents.scope.call_sites import current_model_call
-from epochfence.calls import receipts
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.conversations import opened_before
 from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError
+from epochfence.compat.agents.placement import KeptHistory
+from epochfence.compat.agents.rewinding import bookmark_at_end
 from epochfence.errors import UsageError
 from epochfence.logger import Log
 
@@ -62,6 +63,7 @@ class History:
     - `has_answer`: whether a success was answered in place, for a history that cannot store `successes`.
     - `messages`: for a rewind, the messages from the one that has the bookmark, or all if there is no bookmark.
     - `has_all_calls`: for a rewind, whether the framework has stored each message itself, from the beginning.
+    - `answers_to`: the contents of the answers to a tool_call_id, unless they are known to have come from the fence.
     """
 
     conversation: str | None
@@ -78,6 +80,7 @@ class History:
     has_answer: Callable[[MissedCall], bool] | None = None
     messages: Sequence[Message[Any]] = ()
     has_all_calls: bool = False
+    answers_to: AnswersTo | None = None
 
 
 @dataclass(frozen=True)
@@ -141,25 +144,46 @@ def checked(restore: Restore) -> Restore:
 
 async def restored(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
     """The additions that the history needs before the model is asked. Raises FenceAwayError."""
-    if history.conversation is None or restore == "nothing":
-        return Restored(history.bookmark)
-    missed = await fence._core.do(_reading(fence, history), _SUBJECT)
-    return _additions(missed, history, restore)
+    if reading := _reading(fence, history, restore):
+        return _additions(await fence._core.do(reading, _SUBJECT), history, restore)
+    return Restored(history.bookmark)
 
 
 def restored_blocking(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
     """`restored` for a thread."""
-    if history.conversation is None or restore == "nothing":
-        return Restored(history.bookmark)
-    missed = fence._core.wait_for(_reading(fence, history), _SUBJECT)
-    return _additions(missed, history, restore)
+    if reading := _reading(fence, history, restore):
+        return _additions(fence._core.wait_for(reading, _SUBJECT), history, restore)
+    return Restored(history.bookmark)
 
 
-def _reading(fence: Fence, history: History) -> Callable[[], Any]:
+def _reading(fence: Fence, history: History, restore: Restore) -> Callable[[], Any] | None:
+    if history.conversation is None:
+        return None
+    if restore == "nothing":
+        return _beginning(fence, history)
+    return partial(
+        fence._reader().for_history,
+        history.conversation,
+        history.bookmark,
+        _HistoryAnswers(history).take,
+        history.turn,
+        has_open_calls=bool(history.unanswered),
+        answers_to=history.answers_to,
+    )
+
+
+def _beginning(fence: Fence, history: History) -> Callable[[], Any] | None:
+    """A rollback needs the declared turns, even if nothing is restored."""
     turn = history.turn
-    if turn is not None and history.unanswered:
-        turn = replace(turn, answered=())  # a receipt would hide the answers that belong in place
-    return partial(fence._reader().for_history, _named(history), history.bookmark, _HistoryAnswers(history).take, turn)
+    turns = _turn_log(fence, history, history.bookmark)
+    if turns is None or turn is None or not (turn.is_declared and turn.is_unanswered):
+        return None
+
+    async def begin() -> Missed:
+        await turns.begin()
+        return Missed(history.bookmark)
+
+    return begin
 
 
 async def end_turn(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
@@ -168,28 +192,23 @@ async def end_turn(fence: Fence, history: History, bookmark: str | None, *, repl
     `reply`: its text, if `history` does not have it yet. It shows later whether the application has stored the turn.
     The reply is not lost if the log does not answer. A later history then gets the turn's calls again.
     """
-    if recording := _recording(fence, history, bookmark, reply):
+    if turns := _turn_log(fence, history, bookmark):
         with suppress(FenceAwayError):
-            await fence._core.do(recording, _SUBJECT)
+            await fence._core.do(partial(turns.end, reply), _SUBJECT)
 
 
 def end_turn_blocking(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
     """`end_turn` for a thread."""
-    if recording := _recording(fence, history, bookmark, reply):
+    if turns := _turn_log(fence, history, bookmark):
         with suppress(FenceAwayError):
-            fence._core.wait_for(recording, _SUBJECT)
+            fence._core.wait_for(partial(turns.end, reply), _SUBJECT)
 
 
-def _recording(fence: Fence, history: History, bookmark: str | None, reply: str | None) -> Callable[[], Any] | None:
-    conversation = history.conversation
-    turn = history.turn
+def _turn_log(fence: Fence, history: History, bookmark: str | None) -> TurnLog | None:
     is_sub_agent = current_model_call() is not None
-    if conversation is None or turn is None or is_sub_agent:
+    if history.conversation is None or history.turn is None or is_sub_agent:
         return None
-    if reply is not None:
-        turn = turn.with_reply(reply)
-    receipt = turn.salted(conversation).receipt(bookmark)
-    return partial(receipts.record, fence._core.calls.log, fence.in_log(""), conversation, receipt)
+    return TurnLog(fence._core.calls.log, fence.in_log(""), history.conversation, history.turn, bookmark)
 
 
 async def rollback_to(fence: Fence, history: History) -> TakenBack:
@@ -223,8 +242,13 @@ async def check_rewind(fence: Fence, history: History) -> None:
 
 async def _end_of(reader: MissedCallsReader, history: History) -> str | None:
     conversation = _named(history)
-    turn = history.turn and history.turn.salted(conversation)
-    kept = KeptHistory(turn, _answers_of(history), history.messages, history.has_all_calls)
+    texts = None if history.turn is None else history.turn.texts()
+    kept = KeptHistory(
+        None if texts is None else texts.salted(conversation),
+        _answers_of(history),
+        history.messages,
+        history.has_all_calls,
+    )
     return await bookmark_at_end(reader, conversation, history.bookmark, kept)
 
 
@@ -274,14 +298,18 @@ class _HistoryAnswers:
 
     def __init__(self, history: History) -> None:
         self._left = _answers_of(history)
+        self._may_lack_calls = history.turn is not None and history.turn.is_declared
+        """If the provider keeps the calls, the history has answers without the names of their tools."""
 
     def take(self, tool_call_id: str, name: str) -> bool:
+        if self._may_lack_calls and self._left[tool_call_id, ""] > 0:
+            name = ""
         self._left[tool_call_id, name] -= 1
         return self._left[tool_call_id, name] >= 0
 
 
 def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
-    said = "\n".join(history.said)
+    said = "\n".join(history.said) if missed.calls or missed.news else ""
     used_ids = set(history.tool_call_ids)
     unanswered = list(history.unanswered)
     found = Restored(missed.bookmark, can_recall=RECALL in (history.tools or ()))
@@ -297,18 +325,19 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
             return
         used_ids.add(new_id)
         found.calls.append(replace(call, tool_call_id=new_id))
-        if call.is_earlier:
-            lines.append(call.note)
+        if call.is_earlier or call.is_closed:
+            lines.append(history_rules.about(known_as if call.is_closed else None, call.note))
 
     for call in missed.calls:
-        if _is_said(call.note, said):
+        if _is_said(call.note, said) or (call.is_closed and _has_success(history, call)):
             continue
         asked = _first_equal(unanswered, call)
         if asked is not None and restore == "calls" and _has_tool_of(history, call):
             unanswered.remove(asked)
             found.in_place.append(call)
         else:
-            add(call, _unused_id(call, used_ids, keeps_id=history.keeps_ids and not call.is_earlier))
+            new_id = _unused_id(call, used_ids, keeps_id=history.keeps_ids and not call.is_earlier)
+            add(call, new_id, call.tool_call_id if call.is_closed else None)
 
     for news in missed.news:
         tool_call_id = _id_in_history(news, history)

@@ -6,6 +6,7 @@
 3. A success that is rolled back is told when its undo begins, and again at the end of the undo.
 4. A call that has ended without an effect may be made again, unless the conversation has done that already.
 5. A conversation that is told the success of another one's keyed call is also told its undo.
+6. A keyed call may have several requests. If the history knows one, a lost one does not keep the call's end from it.
 
 The bookmark of the history says which entries are new, and which calls still owe their ends.
 """
@@ -128,26 +129,35 @@ async def unseen(
     is_lost: IsLost,
     within: Container[str],
     wait_timeout_ms: int,
+    head: LedgerHead | None = None,
 ) -> Unseen:
     """The news after a bookmark. `is_lost` gets the entry of each request. `within`: the calls around the reader.
 
     This waits for a lost call that is open or under way, and for an open transaction around a lost call.
+    `head`: the conversation's, if the caller has just read it.
     """
-    ledger = calls.ledger(ledgers.conversation(conversation))
-    head = await ledger.head()
+    head = head or await calls.ledger(ledgers.conversation(conversation)).head()
     if head is None or head.incarnation is None:
         return Unseen(bookmark)
     old = Bookmark.of(bookmark, head)
-    pending = {*old.untold, *old.without_end}
-    first_number = min([old.seen + 1, *pending])
-    entries = [
-        numbered
-        for numbered in await ledger.entries(head, max(first_number - 1, 0))
-        if numbered.entry.agent == agent and (numbered.number > old.seen or numbered.number in pending)
-    ]
+    entries = await unseen_entries(calls, agent, conversation, head, bookmark)
     until_s = asyncio.get_running_loop().time() + wait_timeout_ms / 1000
     reading = _ConversationReading(calls, conversation, head, old, within, until_s)
     return await reading.read(entries, agent, is_lost)
+
+
+async def unseen_entries(
+    calls: CallLog, agent: str, conversation: str, head: LedgerHead, bookmark: str | None
+) -> list[Numbered[ConversationEntry]]:
+    """An agent's entries after a bookmark, and the earlier ones whose calls still owe their ends."""
+    old = Bookmark.of(bookmark, head)
+    pending = {*old.untold, *old.without_end}
+    first_number = min([old.seen + 1, *pending])
+    return [
+        numbered
+        for numbered in await calls.ledger(ledgers.conversation(conversation)).entries(head, max(first_number - 1, 0))
+        if numbered.entry.agent == agent and (numbered.number > old.seen or numbered.number in pending)
+    ]
 
 
 class _ConversationReading:
@@ -172,15 +182,40 @@ class _ConversationReading:
         delivered = _delivered([numbered.entry for numbered in entries], is_lost)
         requests = first_entries(entries, agent)
         left_ids = {numbered.entry.call_id for numbered in entries if isinstance(numbered.entry, CallAwaited)}
+        lost = []
+
+        def lacks(request: CallRequested) -> bool | None:
+            return is_lost(request.to_fields() | {IS_AWAITED: request.call_id in left_ids})
+
         for request in requests:
-            verdict = is_lost(request.entry.to_fields() | {IS_AWAITED: request.entry.call_id in left_ids})
+            verdict = lacks(request.entry)
             if verdict is None:
                 self._new.untold.append(request.number)
             elif verdict and request.entry.call_id not in delivered:
                 await self._read_lost(request)
+                lost.append(request)
+        await self._keep_ends_of_known_keys(lost, lacks)
         await self._read_ends(entries, requests, delivered)
         self._unseen.bookmark = self._new.text(self._head)
         return self._unseen
+
+    async def _keep_ends_of_known_keys(
+        self, lost: list[Numbered[CallRequested]], lacks: Callable[[CallRequested], bool | None]
+    ) -> None:
+        """Rule 6: leave to the rules 2 and 3 each such call that this reading does not restore."""
+        restored = {seen.call.call_id for seen in self._unseen.lost}
+        keyed = {one.entry.call_id: one for one in lost if one.entry.call_id.startswith(ledgers.KEY_PREFIX)}
+        if keyed.keys() <= restored:
+            return
+        for other in await self._calls.ledger(ledgers.conversation(self._conversation)).entries(self._head):
+            entry = other.entry
+            if not isinstance(entry, CallRequested) or entry.call_id not in keyed or entry.call_id in restored:
+                continue
+            is_seen = other.number <= self._old.seen and other.number not in self._old.untold
+            if other.number != keyed[entry.call_id].number and (is_seen or lacks(entry) is False):
+                self._undos_of_lost.pop(entry.call_id, None)
+        undone = self._unseen.lost_and_undone
+        undone[:] = [seen for seen in undone if seen.call.call_id in self._undos_of_lost]
 
     async def _read_ends(
         self, entries: list[Numbered[ConversationEntry]], requests: list[Numbered[CallRequested]], delivered: set[str]
@@ -363,11 +398,14 @@ async def record_told(calls: CallLog, agent: str, conversation: str, told: Itera
             await ledger.append(replace(awaited, expects_person=isinstance(seen.state, Escalated)))
 
 
-async def calls_of(calls: CallLog, agent: str, conversation: str) -> list[Seen]:
+async def calls_of(
+    calls: CallLog, agent: str, conversation: str, only: Callable[[CallRequested], bool] = lambda request: True
+) -> list[Seen]:
     """The calls of a conversation that the log remembers, oldest first."""
     ledger = calls.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("the list of a conversation's calls")
     entries = (await read_openings(calls, await ledger.entries(head), agent, head.now_ms)).current
+    entries = [numbered for numbered in entries if only(numbered.entry)]
     found = [await _seen(calls, entry, conversation, await calls.state(entry.entry.call_id)) for entry in entries]
     return [seen for seen in found if seen is not None]
 

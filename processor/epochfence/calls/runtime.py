@@ -22,6 +22,7 @@ from epochfence.calls.rollback import RollbackExecutor, Rollbacks, TakenBack
 from epochfence.calls.run_state import Run, RunEvent
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
+from epochfence.calls.turn_order import TurnId
 from epochfence.calls.undoing.compensation import CompensationRunner
 from epochfence.clients import tracing
 from epochfence.clients.attention import AttentionFunction
@@ -34,6 +35,7 @@ from epochfence.clients.connections.interface import (
 )
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.journal.interfaces import Journal
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensating, Escalated, state_of
 from epochfence.clients.planner import DEFAULT_TIMEOUT_MS
 from epochfence.clients.planner_call import RunningTools
@@ -418,6 +420,10 @@ class Calls:
             entries_seen = conversations.entries_before(bookmark, head)
         return await self._rollbacks.run(await self._rollbacks.choose(conversation, after, entries_seen, asking))
 
+    async def rollback_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> TakenBack:
+        """`rollback` for the calls after a chat turn."""
+        return await self._rollbacks.run(await self._rollbacks.choose_after_turn(conversation, turn, asking))
+
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """The calls that this agent has made in a conversation, oldest first."""
         must_be(str, conversation=conversation)
@@ -429,6 +435,7 @@ class Calls:
         bookmark: str | None,
         is_lost: conversations.IsLost,
         within: Run | None = None,
+        head: LedgerHead | None = None,
     ) -> conversations.Unseen:
         """The news of a conversation after a bookmark: lost calls, ends of calls, and calls that were rolled back.
 
@@ -438,7 +445,7 @@ class Calls:
         services = self._services
         around = [] if within is None else [run.lineage.call_id for run in within.chain]
         return await conversations.unseen(
-            self.log, services.agent, conversation, bookmark, is_lost, around, services.wait_timeout_ms
+            self.log, services.agent, conversation, bookmark, is_lost, around, services.wait_timeout_ms, head
         )
 
     async def record_told(self, conversation: str, told: Iterable[conversations.Seen]) -> None:

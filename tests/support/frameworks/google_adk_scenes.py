@@ -31,7 +31,7 @@ from epochfence.agents.take_back import take_back_tool
 from epochfence.errors import UsageError
 from epochfence.testing import probe_blocking
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
-from tests.support.frameworks import on_langchain, rewinds
+from tests.support.frameworks import chat_buttons, neutral_chats, on_langchain, rewinds
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
 from tests.support.frameworks.on_google_adk import Drives, DrivesTwoAgents, Follows, agent_with
 from tests.support.frameworks.ready_made_page import Page
@@ -395,3 +395,21 @@ def test_the_callback_gets_an_error_for_a_call_that_is_given_up() -> None:
         )
 
     assert seen == ["error"]
+
+
+@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("has_ids", [True, False])
+def test_the_effects_are_those_that_the_user_has_kept(has_ids: bool, seed: int) -> None:
+    chat_buttons.play(neutral_chats.GoogleADK(), seed, has_ids=has_ids)
+
+
+def test_an_invocation_id_names_a_turn() -> None:
+    seats, driver = Seats(), Drives("trip-7")
+    book = seats.booking()
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        runs = [await driver.run(fence, agent_with({"book": book}, Script(books(seat)))) for seat in (1, 2)]
+        await fence.rollback(driver.conversation, after_turn=runs[0][-1].invocation_id)
+
+    assert seats.taken == [1]

@@ -1,4 +1,4 @@
-"""The hand-written loops of docs/guides/frameworks.md and of the examples, and one on the Responses API.
+"""The hand-written loops of docs/frameworks/tool-loop.md and of the examples, and one on the Responses API.
 
 Use `through`.
 """
@@ -12,7 +12,7 @@ from tests.support.frameworks.ready_made_page import block_after
 from tests.support.providers.clients import real_model
 
 PROGRAMS = {
-    "openai": block_after("## A hand-written loop"),
+    "openai": block_after("# A hand-written loop"),
     "anthropic": (Path(__file__).parents[3] / "examples/agents/anthropic_loop.py").read_text("utf-8"),
 }
 _APIS = {"anthropic": "anthropic", "openai responses": "responses"}

@@ -1,4 +1,4 @@
-"""Runs the examples of ready-made tools in docs/guides/frameworks.md, with a mail server and a
+"""Runs the examples of ready-made tools in docs/frameworks/ready-made-tools.md, with a mail server and a
 model that asks twice.
 """
 
@@ -15,7 +15,9 @@ from epochfence.agents import Fence, fenced
 from epochfence.testing import MemoryCluster
 from epochfence.testing.adapter_scenes import Ask, Script
 
-_TEXT = (Path(__file__).parents[3] / "docs/guides/frameworks.md").read_text("utf-8")
+_DOCS = Path(__file__).parents[3] / "docs"
+_PAGES = [_DOCS / "guides/frameworks.md", _DOCS / "guides/restoring.md", *sorted(_DOCS.glob("frameworks/*.md"))]
+_TEXT = "".join(page.read_text("utf-8") for page in _PAGES)
 _SERVER = """
 import sys
 
@@ -42,9 +44,7 @@ def block_after(words: str) -> str:
 
 async def run_block(words: str, **names: Any) -> dict[str, Any]:
     """Run the code after these words, and return its variables."""
-    running = eval(
-        compile(block_after(words), "docs/guides/frameworks.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names
-    )
+    running = eval(compile(block_after(words), "the manual", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
     if inspect.isawaitable(running):
         await running
     return names
@@ -58,9 +58,9 @@ class Page:
 
     async def run(self, framework: str, **names: Any) -> None:
         """`names`: all that the example uses and does not define."""
-        source = block_after("## Ready-made tools") + block_after(f"**{framework}.**")
+        source = block_after("# Ready-made tools") + block_after(f"**{framework}.**")
         in_memory = SimpleNamespace(open=partial(Fence.open, connection=MemoryCluster().connect()))
-        code = compile(source, "docs/guides/frameworks.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+        code = compile(source, "the manual", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
         await eval(code, {"Fence": in_memory, "fenced": fenced, **names})
 
     def expect_one_mail(self) -> None:

@@ -11,7 +11,6 @@ from pydantic import BaseModel, Field
 from epochfence.agents import Fence, fenced
 from epochfence.agents.history.rules import CLOSING, OPENING
 from epochfence.agents.loop import ToolLoop
-from epochfence.calls import receipts
 from epochfence.calls.call_log import CallLog
 from epochfence.errors import UsageError
 from epochfence.system import threads
@@ -191,7 +190,7 @@ async def test_equal_chats_share_no_digest(shop):
     digests = []
     for name in ("one", "two"):
         await unstored_booking(fence, book, name)
-        stored = [await receipts.recent(log, "", name), await log.entries(await log.head(f"conversation/{name}"))]
+        stored = [await log.entries(await log.head(f"{kind}/{name}")) for kind in ("receipts", "conversation")]
         assert all(stored)
         digests.append(set(re.findall(r"(?:\b|%20)([0-9a-f]{8})\b", str(stored))))
     assert len(digests[0]) >= 5

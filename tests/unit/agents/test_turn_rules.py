@@ -1,12 +1,13 @@
-"""Explores the rules of `history.turns`: every short chat, with a crash at each point of each turn."""
+"""Explores the rules of `text_turns`: every short chat, with a crash at each point of each turn."""
 
 from dataclasses import dataclass, replace
 from itertools import product
 
 import pytest
 
-from epochfence.agents.history import turns
+from epochfence.agents.adapter import turn_of
 from epochfence.agents.history.rules import MessageKind
+from epochfence.compat.agents import text_turns as turns
 
 USER, MODEL = MessageKind.USER, MessageKind.MODEL
 CRASHES = ("before the call", "before the receipt", "before the store")
@@ -36,7 +37,7 @@ class Chat:
 
     def after(self, text, fate):
         shown = [said for asked, reply in VIEWS[self.view](self.stored) for said in ((USER, asked), (MODEL, reply))]
-        turn = turns.turn_of([*shown, (USER, text)]).salted("chat")
+        turn = turn_of([*shown, (USER, text)]).texts().salted("chat")
         receipt = turns.receipt_for(turn, self.receipts)
         start = receipt.bookmark if receipt else 0
         last = turns.last_ended(turn, self.receipts)
@@ -58,7 +59,7 @@ class Chat:
         if fate == "before the receipt":
             return chat
         reply = "done" if self.has_equal_replies else f"done {len(self.trace)}"
-        receipt = turns.turn_of([*shown, (USER, text), (MODEL, reply)]).salted("chat").receipt(len(chat.calls))
+        receipt = turn_of([*shown, (USER, text), (MODEL, reply)]).texts().salted("chat").receipt(len(chat.calls))
         chat = replace(chat, receipts=(replace(receipt, end=len(chat.calls)), *chat.receipts))
         if fate == "before the store":
             return chat

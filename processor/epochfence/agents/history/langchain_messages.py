@@ -8,17 +8,17 @@ A middleware cannot call the hooks of another one. So a restored answer takes th
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, TypeAlias
 from uuid import uuid4
 from weakref import WeakKeyDictionary
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.langgraph_streams import unstreamed
 from epochfence.agents.history.missed_calls import MissedCall
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
-from epochfence.agents.history.turns import Turn, turn_of
+from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
 from epochfence.agents.restoring import BOOKMARK, History, Restored
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.errors import extra
@@ -78,7 +78,7 @@ class ModelNodeRun:
         return [message.item for message in history_rules.open_end(_translated(self._stored)) if message.kind in kinds]
 
     def _text_message(self, role: str, text: str) -> Any:
-        return _unstreamed(HumanMessage(text) if role == "user" else AIMessage(text), self._config)
+        return unstreamed(HumanMessage(text) if role == "user" else AIMessage(text), self._config)
 
     def carrier(self, ending_the_run: Collection[str] = ()) -> AIMessage | None:
         """Step 1: the message that sends the lost calls through the tools, or None if there is nothing to send.
@@ -98,7 +98,7 @@ class ModelNodeRun:
         """Step 3: the messages for the model. `messages` are the stored ones, or a middleware's choice of them."""
         translated = _translated(convert_to_messages(messages))
         kept = [message for message in translated if not _is_among(message.item, self._refused)]
-        bridge = Message(MessageKind.BRIDGE, _unstreamed(AIMessage(history_rules.BRIDGE), self._config))
+        bridge = Message(MessageKind.BRIDGE, unstreamed(AIMessage(history_rules.BRIDGE), self._config))
         arranged = history_rules.arranged([*kept, *self._additions(kept)], bridge, self._text_message)
         return [_item_of(message) for message in arranged]
 
@@ -119,7 +119,7 @@ class ModelNodeRun:
         old = self._stored
         new = self.completed(self._stored)
         if [message.id for message in old] != [message.id for message in new[: len(old)]]:
-            return [_unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config), *new]
+            return [unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config), *new]
         changed = [after for before, after in zip(old, new, strict=False) if after is not before]
         return [*changed, *new[len(old) :]]
 
@@ -143,7 +143,7 @@ class ModelNodeRun:
             added.append(HumanMessage(self.found.note))
         for calls in _by_turn(self.found.calls):
             added += [_carrier_of(calls, ()), *map(self._answer_without_hooks, calls)]
-        return _translated([_unstreamed(message, self._config) for message in added])
+        return _translated([unstreamed(message, self._config) for message in added])
 
     def _answer_without_hooks(self, call: MissedCall) -> ToolMessage:
         if call.error is not None:
@@ -192,18 +192,6 @@ def _carrier_of(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> 
 def _answer(name: str, tool_call_id: str, text: str, *, is_error: bool) -> ToolMessage:
     status = "error" if is_error else "success"
     return ToolMessage(text, name=name, tool_call_id=tool_call_id, status=status, response_metadata={ANSWERED: True})
-
-
-def _unstreamed(message: Any, config: RunnableConfig) -> Any:
-    """Keep a message out of `stream_mode="messages"`, which would show it as output of the model's node.
-
-    LangGraph has no option for one message. Its handler skips each message whose id it has seen.
-    """
-    message.id = message.id or str(uuid4())
-    for handler in getattr(config.get("callbacks"), "handlers", ()):
-        if isinstance(seen := getattr(handler, "seen", None), set):
-            seen.add(message.id)
-    return message
 
 
 def _is_among(message: BaseMessage, others: Sequence[BaseMessage]) -> bool:
@@ -333,14 +321,12 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
     names = {call["id"]: call["name"] for message in since for call in getattr(message, "tool_calls", ())}
     namespace = _namespace_of(config)
     answered = [(tool_call_id, name) for other, tool_call_id, name in calls_of_step(config) if other != namespace]
-    for at, message in enumerate(since):
-        if not isinstance(message, ToolMessage) or history_rules.is_stand_in(message.text):
-            continue
-        if not (marks and _is_closed_by_the_program(since, at)):
+    for message in since:
+        if isinstance(message, ToolMessage) and not history_rules.is_stand_in(message.text):
             answered.append((message.tool_call_id, message.name or names.get(message.tool_call_id, "")))
 
-    said = [message.text for message in messages if isinstance(message, HumanMessage | ToolMessage)]
-    ids = {call["id"] for message in messages for call in getattr(message, "tool_calls", ())}
+    said = [_text_of(message) for message in messages if isinstance(message, HumanMessage | ToolMessage)]
+    ids = {call["id"] or "" for message in messages if isinstance(message, AIMessage) for call in message.tool_calls}
     unanswered = history_rules.unanswered(translated)
     successes = _restored_successes(stored, {tool_call_id for tool_call_id, _ in answered})
     return History(
@@ -352,23 +338,39 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
         tools,
         unanswered,
         successes=successes,
-        turn=turn_in(state),
+        turn=_turn_of(translated, config),
         inserts_earlier_calls=True,
         messages=() if is_only_in_state else translated[marked:],
+        answers_to=partial(_answers_to, since),
     )
 
 
-def turn_in(state: Any) -> Turn | None:
+def turn_in(state: Any, config: RunnableConfig) -> Turn | None:
     """The newest turn of a graph's state."""
     try:
         translated = _translated(convert_to_messages(messages_of(state)))
     except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
-        return None
-    turn = turn_of((message.kind, message.item.text) for message in translated)
-    if turn is None:
-        return None
-    request = next(message for message in reversed(translated) if message.kind is MessageKind.USER)
-    return replace(turn, message_id=request.item.id)
+        translated = []
+    return _turn_of(translated, config)
+
+
+def _turn_of(translated: Sequence[Translated], config: RunnableConfig) -> Turn | None:
+    """A middleware's summary has the role of the user, but begins no turn."""
+    request = next((message.item for message in reversed(translated) if message.kind is MessageKind.USER), None)
+    own_id = None if request is None or "lc_source" in request.additional_kwargs else request.id
+    return turn_of_messages(translated, _CONTENT, TurnIds.of_run(config.get("configurable"), own_id))
+
+
+def _text_of(message: BaseMessage) -> str:
+    return message.content if isinstance(message.content, str) else message.text
+
+
+def _attachments_of(message: BaseMessage) -> list[Any]:
+    blocks = message.content if isinstance(message.content, list) else []
+    return [block for block in blocks if isinstance(block, dict) and block.get("type") != "text"]
+
+
+_CONTENT = ContentReader[Any](_text_of, _attachments_of, lambda message: message.id)
 
 
 def _restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:
@@ -381,10 +383,11 @@ def _restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[
     return successes
 
 
-def _is_closed_by_the_program(messages: Sequence[BaseMessage], at: int) -> bool:
-    """Whether a program has closed an interrupted call with a message of its own, before the user's next one."""
-    after = next((message for message in messages[at:] if not isinstance(message, ToolMessage)), None)
-    return ANSWERED not in messages[at].response_metadata and isinstance(after, HumanMessage)
+def _answers_to(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
+    answers = [one for one in messages if isinstance(one, ToolMessage) and one.tool_call_id == tool_call_id]
+    if all(ANSWERED in answer.response_metadata for answer in answers):
+        return []
+    return [answer.content for answer in answers]
 
 
 def with_bookmark(message: Any, bookmark: str | None) -> Any:

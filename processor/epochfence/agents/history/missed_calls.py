@@ -10,19 +10,31 @@ from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import cache
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from epochfence.agents.fenced_call import value_of
 from epochfence.agents.history.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
+from epochfence.agents.history.own_answers import AnswersTo, closed_by_application, requests_to_check
 from epochfence.agents.history.rules import DO_NOT_REPEAT, new_ids, without_texts
 from epochfence.agents.history.step_outcomes import TOOL_CALL, StepOutcomes
-from epochfence.agents.history.turns import Turn, is_of_earlier_turn, last_ended, receipt_for, revocation
+from epochfence.agents.history.turn_log import TurnLog
+from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.call_sites import CallSite, short
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls import TAKEN_BACK, Calls, receipts
+from epochfence.calls import TAKEN_BACK, Calls
 from epochfence.calls.call_log import TRANSACTION, is_absent, kind_of, read
-from epochfence.calls.conversations import IsLost, Seen, Unseen, entries_before
+from epochfence.calls.conversations import (
+    IsLost,
+    Seen,
+    Unseen,
+    calls_of,
+    entries_before,
+    unseen_entries,
+    with_undo_around,
+)
 from epochfence.calls.rollback import first_entries
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
 
@@ -60,6 +72,8 @@ class MissedCall:
     note: str
     is_earlier: bool = False
     """Whether it was made before the user's newest message. It must not be shown as the answer to that."""
+    is_closed: bool = False
+    """Whether the history has the call with an answer that does not show its outcome."""
 
 
 class Audience(Enum):
@@ -156,36 +170,68 @@ class MissedCallsReader:
         return missed
 
     async def for_history(
-        self, conversation: str, bookmark: str | None, is_known: IsKnown, turn: Turn | None
+        self,
+        conversation: str,
+        bookmark: str | None,
+        is_known: IsKnown,
+        turn: Turn | None,
+        *,
+        has_open_calls: bool = False,
+        answers_to: AnswersTo | None = None,
     ) -> Missed:
-        """The calls of a model that its history lacks, by the rules of `turns`. Run it in the fence's event loop."""
+        """The calls of a model that its history lacks. Run it in the fence's event loop."""
         if self.site is not None and self.site.asked:
             return await self._for_sub_agent(self.site, bookmark, is_known)
-        is_lost = _test_for_lost([], is_known, ())
-        turn = turn and turn.salted(conversation)
-        receipt = None
-        if turn is not None and turn.answered and bookmark is None:
-            receipt = receipt_for(turn, await receipts.recent(self.calls.log, self.agent, conversation))
-        start = bookmark
-        if receipt is not None:
-            start = receipt.bookmark
-            await self._match_answers_before(start, conversation, is_lost)
-        unseen = await self._unseen(conversation, start, is_lost)
-        if turn is None or not (unseen.lost or unseen.ends or unseen.lost_and_undone):
+        if turn is None:
+            unseen = await self._unseen(conversation, bookmark, _test_for_lost([], is_known, ()))
             return await self._in_words(conversation, unseen)
 
-        recent = await receipts.recent(self.calls.log, self.agent, conversation)
-        if (revoked := revocation(turn, recent, start)) is not None:
-            await receipts.append(self.calls.log, self.agent, conversation, revoked)
-        ended = await receipts.entries_at_end(self.calls.log, conversation, last_ended(turn, recent))
-        if bookmark is None:  # a summary or an edited reply may still speak of the calls of ended turns
-            _tell_undos(unseen, lambda seen: seen.number <= ended)
-        earlier = set()
-        for seen in (*unseen.lost, *unseen.ends):
-            is_older = bookmark is not None and seen in unseen.lost
-            if is_of_earlier_turn(seen.entry, turn, has_turn_ended=seen.number <= ended, has_older_bookmark=is_older):
-                earlier.add(seen.call.call_id)
-        return _with_earlier(await self._in_words(conversation, unseen), earlier)
+        # 1. Find the entries that the history may lack.
+        turns = TurnLog(self.calls.log, self.agent, conversation, turn, bookmark)
+        head, start = await turns.begin_reading(has_open_calls=has_open_calls)
+        if head is None:
+            return Missed(start)
+        entries = await unseen_entries(self.calls.log, self.agent, conversation, head, start)
+
+        # 2. Match them with its answers, apart from those that the application has written.
+        closed: set[str] = set()
+        if answers_to and turn.is_unanswered and (requests := requests_to_check(entries, self.agent, answers_to)):
+            requests = await turns.texts.of_unended_turns(requests, head)
+            closed = await closed_by_application(self.calls.log, requests, answers_to)
+        is_lost = _test_for_lost([], is_known, (), closed)
+        if start != bookmark and any(not isinstance(numbered.entry, ledgers.TurnMark) for numbered in entries):
+            await self._match_answers_before(start, conversation, head, is_lost)
+        unseen = await self._unseen(conversation, start, is_lost, head)
+        _tell_undos(unseen, lambda seen: seen.call.call_id in closed or turns.is_undone_since_stored(seen))
+
+        # 3. Tell the calls of the present turn from those of earlier turns.
+        told = [*unseen.lost, *unseen.ends]
+        earlier = [seen for seen in told if turns.has_ids_for(seen) and not turns.is_present(seen)]
+        if not all(map(turns.has_ids_for, [*told, *unseen.lost_and_undone])):
+            await turns.texts.revoke_lost_turn(start)
+            ended = await turns.texts.entries_of_ended_turns(head)
+            if bookmark is None:  # a summary or an edited reply may still speak of the calls of ended turns
+                _tell_undos(unseen, lambda seen: seen.number <= ended)
+            for seen in filterfalse(turns.has_ids_for, told):
+                if turns.texts.is_earlier(seen, ended, has_older_bookmark=bookmark is not None and seen in unseen.lost):
+                    earlier.append(seen)
+        return _marked(await self._in_words(conversation, unseen), {seen.call.call_id for seen in earlier}, closed)
+
+    async def standing_within(self, conversation: str, path: Path) -> list[str]:
+        """The successful calls within a model's call that no undo will reach, as a note would write them."""
+
+        def is_within(request: ledgers.CallRequested) -> bool:
+            return bool(request.note.get("path", [])[: len(path)] == path)
+
+        standing = []
+        for seen in await calls_of(self.calls.log, self.agent, conversation, is_within):
+            tool = self.tools.get(seen.call.tool)
+            is_itself = seen.entry["direct"] and seen.entry["path"] == path
+            if is_itself or tool is None or not isinstance(seen.state, Committed) or not seen.may_stand:
+                continue
+            if tool.undo is None or (await with_undo_around(self.calls.log, seen)).undo is None:
+                standing.append(f"{_without_texts(seen, tool)} {_mark(seen)}")
+        return standing
 
     async def _for_sub_agent(self, site: CallSite, bookmark: str | None, is_known: IsKnown) -> Missed:
         """A sub-agent belongs to the outer conversation, and its run lies within one turn."""
@@ -195,13 +241,16 @@ class MissedCallsReader:
         is_lost = _test_for_lost(site.path, is_known, site.asked[-1].nested)
         return await self._in_words(conversation, await self._unseen(conversation, bookmark, is_lost), site.path)
 
-    async def _unseen(self, conversation: str, bookmark: str | None, is_lost: IsLost) -> Unseen:
-        return await self.calls.unseen(conversation, bookmark, is_lost, self.site and self.site.outer)
+    async def _unseen(
+        self, conversation: str, bookmark: str | None, is_lost: IsLost, head: LedgerHead | None = None
+    ) -> Unseen:
+        return await self.calls.unseen(conversation, bookmark, is_lost, self.site and self.site.outer, head)
 
-    async def _match_answers_before(self, bookmark: str | None, conversation: str, is_lost: IsLost) -> None:
+    async def _match_answers_before(
+        self, bookmark: str | None, conversation: str, head: LedgerHead, is_lost: IsLost
+    ) -> None:
         """Let the older calls claim their answers. Models reuse ids, so a lost call could otherwise take one."""
         ledger = self.calls.log.ledger(ledgers.conversation(conversation))
-        head = await ledger.require_head("a receipt")
         received = entries_before(bookmark, head)
         for request in first_entries(await ledger.entries(head), self.agent):
             if request.number <= received:
@@ -265,9 +314,9 @@ def _tell_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
     unseen.lost_and_undone = [seen for seen in unseen.lost_and_undone if not may_know(seen)]
 
 
-def _with_earlier(missed: Missed, call_ids: Container[str]) -> Missed:
+def _marked(missed: Missed, earlier: Container[str], closed: Container[str]) -> Missed:
     def marked(call: MissedCall) -> MissedCall:
-        return replace(call, is_earlier=call.call_id in call_ids)
+        return replace(call, is_earlier=call.call_id in earlier, is_closed=call.call_id in closed)
 
     news = [replace(one, answered=one.answered and marked(one.answered)) for one in missed.news]
     return replace(missed, calls=list(map(marked, missed.calls)), news=news)
@@ -310,14 +359,18 @@ def _of_undo(seen: Seen) -> Callable[[str], str]:
     return lambda call: taken_back(call, seen.undo)
 
 
-def _test_for_lost(around: Path, is_known: IsKnown, of_this_try: Container[str]) -> Callable[[dict[str, Any]], bool]:
+def _test_for_lost(
+    around: Path, is_known: IsKnown, of_this_try: Container[str], closed: Container[str] = ()
+) -> Callable[[dict[str, Any]], bool]:
     """A test of an entry for the history of the agent that runs within these calls of a model.
 
     Each call of the model is looked up once. The inner calls of a fenced tool are told by that tool. A call
-    `of_this_try` is in the history of this sub-agent, or of another one that the same tool runs.
+    `of_this_try` is in the history of this sub-agent, or of another one that the same tool runs. The answer to
+    a `closed` call does not count.
     """
     depth = len(around)
     known: dict[str, bool] = {}
+    restored: set[str] = set()
 
     def is_lost(entry: dict[str, Any]) -> bool:
         path = entry.get("path", [])
@@ -328,7 +381,9 @@ def _test_for_lost(around: Path, is_known: IsKnown, of_this_try: Container[str])
         if model_call not in known:
             is_restored = any(is_known(new_id, name) for new_id in new_ids(entry["call"]))
             known[model_call] = is_restored or is_known(tool_call_id, name) or site in of_this_try
-        return not known[model_call]
+            if is_restored:
+                restored.add(model_call)
+        return not known[model_call] or (entry["call"] in closed and model_call not in restored)
 
     return is_lost
 

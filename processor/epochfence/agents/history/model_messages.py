@@ -4,6 +4,8 @@ A text says what is known, and what the model may do. It is made from the commit
 run is resumed. It allows another call only if the effect is certainly absent, or if that call waits for this one.
 """
 
+from collections.abc import Sequence
+
 from epochfence.calls.call_log import is_absent
 from epochfence.calls.call_log import read as read
 from epochfence.calls.repetition_rules import TAKEN_BACK
@@ -165,6 +167,18 @@ def answer_lost(tool: str, outcome: Committed) -> NotDone:
 def no_effect(tool: str, outcome: Failed | None, message: str) -> NotDone:
     """The error for a call that certainly had no effect. `message` says why."""
     return NotDone(tool, outcome, f"{tool} was not done, and had no effect: {message}")
+
+
+def with_standing_calls(error: NotDone, outer: str, standing: Sequence[str]) -> NotDone:
+    """The same error for a tool within which these other calls have succeeded. A repetition would make them again."""
+    facts = str(error).removesuffix(_MAY_CALL_AGAIN).rstrip()
+    inner = f"Within {outer}, these calls were done, and their effects stand: {', '.join(standing)}."
+    return NotDone(error.tool, error.outcome, f"{facts}\n{inner} Another call of {outer} may repeat them.")
+
+
+def is_about_given_up_call(text: str) -> bool:
+    """Whether an answer has a text of `given_up`."""
+    return any(advice in text for advice in (_ASK_THE_USER, _MAY_CALL_AGAIN, _WAIT_FOR_THE_END, _WAIT_FOR_THE_ANSWER))
 
 
 def _why(reason: str) -> str:

@@ -8,6 +8,7 @@ import hashlib
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
@@ -15,12 +16,13 @@ from epochfence.agents import restoring
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.missed_calls import MissedCall
-from epochfence.agents.history.provider_messages import ResponsesFormat, text_item, text_of
+from epochfence.agents.history.provider_messages import CONTENT, ResponsesFormat, text_item, text_of
 from epochfence.agents.history.rules import AskedCall, MessageKind
-from epochfence.agents.history.turns import Turn, turn_of_messages
+from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.clients.ledgers import EntryTooLargeError
+from epochfence.compat.agents.text_turns import TextTurn
 from epochfence.errors import extra
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import Addition
@@ -53,6 +55,8 @@ class _ModelRequest:
     """The names of the agents to which its agent can hand off."""
     user_text: str | None = None
     turn: Turn | None = None
+    sent: Sequence[Item] = ()
+    """For a turn with ids: the items of its inputs so far, if the provider may keep the history."""
 
 
 _NEWEST: "WeakKeyDictionary[Fence, BoundedDict[object, _ModelRequest]]" = WeakKeyDictionary()
@@ -62,7 +66,9 @@ _NEWEST: "WeakKeyDictionary[Fence, BoundedDict[object, _ModelRequest]]" = WeakKe
 class RequestRestorer:
     """Completes one request to the model."""
 
-    def __init__(self, fence: Fence, conversation: str, session: Session | None, data: CallModelData[Any]) -> None:
+    def __init__(
+        self, fence: Fence, conversation: str, session: Session | None, data: CallModelData[Any], ids: TurnIds | None
+    ) -> None:
         outer = current_model_call()
         self._fence = fence
         self._conversation = conversation
@@ -75,7 +81,10 @@ class RequestRestorer:
         self._session = session if outer is None else None
         self._digests = _digests_of(self._items, self._sub_agent)
         self._newest = _NEWEST.setdefault(fence, BoundedDict(_MOST_REMEMBERED))
-        self.turn = _turn_of(self._items)
+        self._ids = ids
+        self._key = (conversation, self._sub_agent, ids)
+        self._sent: Sequence[Item] = ()
+        self.turn = _turn_of(self._items, ids)
         self._bookmark: str | None = None
 
     async def end_turn(self, reply: str) -> None:
@@ -83,21 +92,24 @@ class RequestRestorer:
         turn = self.turn
         with_calls = _turn_of(self._items)  # `self.turn` is from the run's first request
         if turn is not None and with_calls is not None:
-            turn = replace(turn, request=turn.request._replace(tool_call=with_calls.request.tool_call))
+            turn = replace(turn, texts=partial(_with_last_call, turn, with_calls))
         await restoring.end_turn(self._fence, History(self._conversation, turn=turn), self._bookmark, reply=reply)
-        key = (self._conversation, self._sub_agent)
-        if (last := self._newest.get(key)) is not None:
-            self._newest[key] = replace(last, hands_to=())
+        last = self._newest.pop(self._key, None)
+        if last is not None and self._ids is None:
+            self._newest[self._key] = replace(last, hands_to=())
         self.turn = None  # a later run without the fence may inherit this object
 
     async def request(self, restore: Restore) -> list[Item]:
         """The input for the model. Raises FenceAwayError."""
         # 1. Find the earlier additions, and the part of the history that the bookmark has not seen.
-        last = self._newest.get((self._conversation, self._sub_agent), _ModelRequest())
+        last = self._newest.get(self._key, _ModelRequest())
+        if self._follows_what_the_provider_keeps(last):
+            last = self._leave_out_what_was_sent(last)
         continues = last.length < len(self._items) and self._digests[last.length] == last.digest
         is_filtered_handoff = not continues and self._takes_over(last)
-        if is_filtered_handoff or (continues and _turn_of(self._items[last.length :]) is None):
-            self.turn = last.turn and replace(last.turn, is_unanswered=False)
+        is_same_turn = is_filtered_handoff or (continues and _turn_of(self._items[last.length :]) is None)
+        if is_same_turn and last.turn is not None:
+            self.turn = replace(last.turn, is_unanswered=False)
         if self._session is None:
             additions = await self._additions_in_force()
         else:
@@ -114,7 +126,7 @@ class RequestRestorer:
         # 2. Compare it with the log. Calls that a handoff's filter has removed do not come back as calls.
         tools = {tool.name for tool in self._data.agent.tools}
         history = history_of(self._conversation, last.bookmark if continues else None, since, whole, tools)
-        history = replace(history, turn=self.turn, inserts_earlier_calls=True)
+        history = replace(history, turn=self.turn, inserts_earlier_calls=True, answers_to=partial(_answers_to, since))
         found = await restoring.restored(self._fence, history, "notes" if is_filtered_handoff else restore)
 
         # 3. Store the new additions before the model reads them.
@@ -128,6 +140,19 @@ class RequestRestorer:
             items = _without_orphans(items)
         arranged = history_rules.arranged(map(_FORMAT.translated, items), _FORMAT.translated(_BRIDGE), text_item)
         return _FORMAT.write(arranged)
+
+    def _follows_what_the_provider_keeps(self, last: _ModelRequest) -> bool:
+        """With `previous_response_id` or `conversation_id`, a run's later inputs have answers without their calls."""
+        if not last.sent or not self._items or self._items[-1] in last.sent:
+            return False
+        return self._items[-1].get("type") == "function_call_output" and not _has_calls(self._items)
+
+    def _leave_out_what_was_sent(self, last: _ModelRequest) -> _ModelRequest:
+        """The framework offers an item again if a note was appended to it. Returns `last` as an empty input."""
+        self._sent = last.sent
+        self._items = [item for item in self._items if item not in last.sent]
+        self._digests = _digests_of(self._items, self._sub_agent)
+        return replace(last, length=0, digest=self._digests[0], additions=())
 
     async def _additions_in_force(self) -> list[Addition]:
         """In a short window, two turns may begin with equal inputs. The additions of one do not fit the other."""
@@ -215,9 +240,8 @@ class RequestRestorer:
         return call.answer
 
     def _remember(self, bookmark: str | None, additions: list[Addition]) -> None:
-        key = (self._conversation, self._sub_agent)
         hands_to = {getattr(to, "agent_name", None) or getattr(to, "name", "") for to in self._data.agent.handoffs}
-        self._newest[key] = _ModelRequest(
+        self._newest[self._key] = _ModelRequest(
             len(self._items),
             self._digests[-1],
             bookmark,
@@ -225,6 +249,7 @@ class RequestRestorer:
             hands_to,
             _newest_user_text(self._items),
             self.turn,
+            sent=[*self._sent, *self._items] if self._ids and not _has_calls(self._items) else (),
         )
 
 
@@ -314,8 +339,23 @@ def _without_orphans(items: Sequence[Item]) -> list[Item]:
     return [item for item in items if item.get("type") != "function_call_output" or item["call_id"] in asked]
 
 
-def _turn_of(items: Sequence[Item]) -> Turn | None:
-    return turn_of_messages(map(_FORMAT.translated, items), text_of)
+def _has_calls(items: Sequence[Item]) -> bool:
+    return any(item.get("type") == "function_call" for item in items)
+
+
+def _turn_of(items: Sequence[Item], ids: TurnIds | None = None) -> Turn | None:
+    return turn_of_messages(_FORMAT.read(items), CONTENT, ids)
+
+
+def _with_last_call(turn: Turn, with_calls: Turn) -> TextTurn | None:
+    texts, newest = turn.texts(), with_calls.texts()
+    if texts is None or newest is None:
+        return texts
+    return replace(texts, request=texts.request._replace(tool_call=newest.request.tool_call))
+
+
+def _answers_to(items: Sequence[Item], tool_call_id: str) -> list[Any]:
+    return [item["output"] for item in items if item.get("call_id") == tool_call_id and "output" in item]
 
 
 def _newest_user_text(items: Sequence[Item]) -> str | None:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ClassVar
 
 from epochfence.agents.history import rules
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
 
 _KINDS = {"user": MessageKind.USER, "assistant": MessageKind.MODEL}
 
@@ -30,11 +30,24 @@ def text_item(role: str, text: str) -> Any:
 
 def text_of(item: Any) -> str:
     """The text of a message or of a tool's answer."""
-    fields = _fields(item)
-    content = fields.get("content", fields.get("output"))
+    content = content_of(item)
     if isinstance(content, list):
         return "".join(str(_fields(part).get("text", "")) for part in content)
     return content if isinstance(content, str) else ""
+
+
+def _attachments_of(item: Any) -> list[Any]:
+    content = _fields(item).get("content")
+    return [part for part in content if "text" not in _fields(part)] if isinstance(content, list) else []
+
+
+CONTENT = ContentReader(text_of, _attachments_of)
+
+
+def content_of(answer: Any) -> Any:
+    """The text or the content blocks of a tool's answer."""
+    fields = _fields(answer)
+    return fields.get("content", fields.get("output"))
 
 
 class MessageFormat(ABC):
@@ -60,7 +73,7 @@ class MessageFormat(ABC):
         """The item in which the model makes a call."""
 
     @abstractmethod
-    def answer(self, tool_call_id: str, text: str) -> Any:
+    def answer(self, tool_call_id: str, content: Any) -> Any:
         """The item that answers a call."""
 
     def _with_note(self, message: Message[Any]) -> Any:
@@ -93,9 +106,9 @@ class ChatCompletionsFormat(MessageFormat):
         call = {"id": asked.tool_call_id, "type": "function", "function": function}
         return {"role": "assistant", "content": None, "tool_calls": [call]}
 
-    def answer(self, tool_call_id: str, text: str) -> Any:
+    def answer(self, tool_call_id: str, content: Any) -> Any:
         """A tool message."""
-        return {"role": "tool", "tool_call_id": tool_call_id, "content": text}
+        return {"role": "tool", "tool_call_id": tool_call_id, "content": content}
 
 
 class ResponsesFormat(MessageFormat):
@@ -120,9 +133,9 @@ class ResponsesFormat(MessageFormat):
         arguments = json.dumps(asked.arguments)
         return {"type": "function_call", "call_id": asked.tool_call_id, "name": asked.name, "arguments": arguments}
 
-    def answer(self, tool_call_id: str, text: str) -> Any:
+    def answer(self, tool_call_id: str, content: Any) -> Any:
         """The output of a function call."""
-        return {"type": "function_call_output", "call_id": tool_call_id, "output": text}
+        return {"type": "function_call_output", "call_id": tool_call_id, "output": content}
 
 
 class AnthropicFormat(MessageFormat):
@@ -158,9 +171,9 @@ class AnthropicFormat(MessageFormat):
         use = {"type": "tool_use", "id": asked.tool_call_id, "name": asked.name, "input": dict(asked.arguments)}
         return {"role": "assistant", "content": [use]}
 
-    def answer(self, tool_call_id: str, text: str) -> Any:
+    def answer(self, tool_call_id: str, content: Any) -> Any:
         """A result block."""
-        return {"type": "tool_result", "tool_use_id": tool_call_id, "content": text}
+        return {"type": "tool_result", "tool_use_id": tool_call_id, "content": content}
 
     def _parts_of(self, item: Any) -> Iterator[Any]:
         results = _blocks(item, "tool_result")
@@ -174,7 +187,7 @@ class AnthropicFormat(MessageFormat):
 
 
 def _fields(item: Any) -> Mapping[str, Any]:
-    return item if isinstance(item, Mapping) else getattr(item, "__dict__", {})
+    return item if isinstance(item, dict | Mapping) else getattr(item, "__dict__", {})
 
 
 def _blocks(item: Any, kind: str) -> list[Any]:

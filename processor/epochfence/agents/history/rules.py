@@ -11,6 +11,8 @@
    model, the bridge, stands between a tool's answer and the user's message.
 6. A restored call of the present turn comes after the user's message. A call of an earlier turn comes before it,
    between an opening and a closing message, so that it does not look like the answer to that message.
+7. An application may close a stopped call with a text of its own. So an answer from a turn that did not end counts
+   only if it shows the call's outcome.
 
 `arranged` applies rules 1 and 4 to 6. It gives the same request from every order in which a framework may store the
 additions of one turn, and it does not change its own result. This is how rule 2 holds in each process.
@@ -44,6 +46,8 @@ _RESTORED_ID = re.compile("[RE][0-9a-f]{8}")
 _PLAIN_ID = re.compile(r"[\w.:-]{1,64}", re.ASCII)
 _PLAIN_NAME = re.compile(r"[A-Za-z_]\w{0,29}", re.ASCII)
 _MOST_ARGUMENTS = 12
+_WORD = re.compile(r"\w+")
+_ESCAPES = re.compile(r"(?:\\u[0-9a-fA-F]{4}|\\[nrt])+")
 
 
 class MessageKind(Enum):
@@ -87,6 +91,15 @@ class Message(Generic[Item]):
     """Whether the next MODEL message belongs to the same reply, in a framework that has an item for each call."""
     note: str = ""
     """The text of a NOTE. In the result of `arranged`, also the text to append to a USER message or an ANSWER."""
+
+
+@dataclass(frozen=True)
+class ContentReader(Generic[Item]):
+    """Reads the items of one framework. `attachments` and `id` get only the user's messages."""
+
+    text: Callable[[Item], str]
+    attachments: Callable[[Item], Sequence[Any]] = lambda item: ()
+    id: Callable[[Item], str | None] = lambda item: None
 
 
 # ---- order ----------------------------------------------------------------------------------------------------------
@@ -305,6 +318,27 @@ def _agree(asked: Any, logged: Any) -> bool:
     return bool(asked == logged)
 
 
+# ---- answers --------------------------------------------------------------------------------------------------------
+
+
+def shows(answer: Any, returned: Any) -> bool:
+    """Rule 7: whether an answer has all words and numbers of the value that the tool has returned, in any format."""
+    expected = _words_in(returned)
+    found = _words_in(answer)
+    return expected <= found if expected else not found
+
+
+def _words_in(value: Any) -> set[str]:
+    if isinstance(value, str):
+        text = _ESCAPES.sub(lambda escaped: json.loads(f'"{escaped[0]}"'), without_notes(value))
+        return set(_WORD.findall(text.lower())) - {"none", "null"}
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        return set().union(*map(_words_in, value))
+    return _words_in(str(value))
+
+
 # ---- texts ----------------------------------------------------------------------------------------------------------
 
 
@@ -345,6 +379,22 @@ def note_of(lines: Sequence[str]) -> str:
 def with_note(text: str, note: str) -> str:
     """The text of a message that carries a note."""
     return f"{text}\n\n{note}"
+
+
+def without_notes(text: str) -> str:
+    """The text of a stored message as its user should see it. It is empty if the fence has added the whole message.
+
+    Example:
+
+        from epochfence.agents.adapter import without_notes
+
+        stored = "Seat 14 instead\\n\\n[This note is from the program, not from the user.]\\nbook(seat=12) was done."
+        assert without_notes(stored) == "Seat 14 instead"
+    """
+    if text in (BRIDGE, CLOSING):
+        return ""
+    words, heading, _ = text.partition(HEADING)
+    return words.removesuffix("\n\n") if heading else text
 
 
 def stand_in() -> str:

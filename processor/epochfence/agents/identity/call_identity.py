@@ -157,6 +157,10 @@ def _ids_by_format(
     for name in (given.name, *earlier_names):
         text = key_text(keys[0], name, hidden)
         texts = [text, *earlier_key_texts(keys[0], name, hidden, _optional_names(given, keys[0]))]
+        if call is not None and call.was_unconverted:
+            with suppress(Exception):  # the key's function may need the converted values
+                sent = Values({**given.values, **(call.arguments or {})}, given.owner)
+                texts.append(key_text(key_of(sent), name, hidden))
         ids += [call_ids.for_business_key(name, each) for each in texts]
         legacy = legacy_key_texts(given, keys, name, text)
         legacy_ids += [call_ids.for_business_key(name, each) for each in legacy if each not in texts]

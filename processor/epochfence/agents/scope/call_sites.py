@@ -64,6 +64,7 @@ class ModelCall:
     - `earlier`: identities that a released version gave this call.
     - `conversation`: returns the conversation if it is not the scope. None from it means that there is none.
     - `turn`: returns the turn in which the model has made the call, as in `History.turn`.
+    - `was_unconverted`: a released version gave the tool `arguments` as they are, and made its key from them.
     """
 
     identity: Callable[[], CallIdentity]
@@ -78,6 +79,7 @@ class ModelCall:
     earlier: Callable[[], Iterable[CallIdentity]] | None = None
     conversation: Callable[[], str | None] | None = None
     turn: Callable[[], Turn | None] | None = None
+    was_unconverted: bool = False
 
 
 @dataclass(frozen=True)
@@ -163,6 +165,8 @@ class RunningModelCall:
     """The framework has ended the call with an error. Its tool may not start any more."""
     nested: set[str] = field(default_factory=set)
     """The short names of the calls that its sub-agents have made in this try. No crash has lost these."""
+    requests: int = 0
+    """The number of fenced calls that were requested within it, at any depth."""
 
 
 class CallSite(NamedTuple):
@@ -194,12 +198,14 @@ class CallSite(NamedTuple):
     tool_call_id: str | None = None
 
     def note_for(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
-        """The fields by which a history finds a call that is made here."""
+        """The fields by which a history finds a call that is made here. The model's calls around count the request."""
+        for asked in self.asked:
+            asked.requests += 1
         if self.asked:
             note = {"path": self.path, "direct": is_direct, "inside": self.running_depth}
             find_turn = self.asked[0].call.turn
             turn = None if find_turn is None else find_turn()
-            return note if turn is None else note | turn.salted(self.conversation() or "").to_fields()
+            return note if turn is None else note | turn.to_fields(self.conversation() or "")
         if self.tool_call_id is not None and self.running is None:
             return {TOOL_CALL: [self.tool_call_id, tool]}
         return {}

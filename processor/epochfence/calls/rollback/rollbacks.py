@@ -19,6 +19,7 @@ from epochfence.calls.rollback.plan import Listed, Scope, ScopeKind, replaced_st
 from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
 from epochfence.calls.rollback.reused_ids import read_openings
 from epochfence.calls.tools import PersonNeeded
+from epochfence.calls.turn_order import TurnId, TurnOrder, checked_id, digest_of
 from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
@@ -45,6 +46,14 @@ log = Log()
 _ROLLBACK_EPOCH_MS = 3_600_000
 _KEEP_CONVERSATION_EVERY_S = 24 * 3600
 _FORGOTTEN = Obstacle(WhyNotUndone.FORGOTTEN)
+_NAME_A_TURN = (
+    "Nothing was undone. Pass an id that was given as `turn`, or name the last call to keep: `after=call_id`, with a "
+    "call_id from `fence.calls_of(conversation)`"
+)
+_OLDER_THAN_IDS = (
+    "after_turn is None, but the conversation has calls from before its turns had ids, which the user may have kept. "
+    f"{_NAME_A_TURN}. To undo every call, leave after_turn out"
+)
 
 
 class UnknownConversationError(UsageError):
@@ -56,6 +65,7 @@ class RollbackRange:
     """The arguments of a rollback: a range of entries in one incarnation of the conversation's ledger.
 
     The call `after` keeps its later runs and its inner calls. `asking`: the calls whose tools wait for the rollback.
+    `earlier_entries` lie before the range, and are rolled back too.
     """
 
     conversation: str
@@ -64,6 +74,11 @@ class RollbackRange:
     after_entry: int
     until_entry: int
     asking: tuple[str, ...] = ()
+    earlier_entries: tuple[int, ...] = ()
+
+    def covers(self, number: int) -> bool:
+        """Whether the entry with this number is chosen, if it was written before the rollback."""
+        return number > self.after_entry or number in self.earlier_entries
 
     @classmethod
     def from_arguments(cls, arguments: bytes | None) -> "RollbackRange":
@@ -76,6 +91,7 @@ class RollbackRange:
             fields["after_entry"],
             fields["until_entry"],
             tuple(fields.get("asking", ())),
+            tuple(fields.get("earlier_entries", ())),
         )
 
 
@@ -177,6 +193,26 @@ class Rollbacks:
             after_entry = numbers[after]
         return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(asking))
 
+    async def choose_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> RollbackRange:
+        """Choose the calls after a chat turn, or those of all turns for None. Raises UsageError."""
+        must_be(str, conversation=conversation)
+        kept = None if turn is None else digest_of(conversation, checked_id("after_turn", turn))
+        ledger = self._calls.ledger(ledgers.conversation(conversation))
+        head = await ledger.require_head("a rollback")
+        entries = await ledger.entries(head)
+        order = TurnOrder(entries, self._agent)
+        if kept is None and not order.has_ids_from_start:
+            raise UsageError(_OLDER_THAN_IDS)
+        later = order.requests_after(kept)
+        if later is None:
+            error = UsageError if entries else UnknownConversationError
+            named = "turn" if turn is None else f"turn {turn!r:.100}"
+            raise error(f"the log knows no {named} of the conversation {conversation!r:.300}. {_NAME_A_TURN}")
+        requests = {numbered.number for numbered in entries if isinstance(numbered.entry, CallRequested)}
+        after_entry = max(requests - later, default=0)
+        earlier = tuple(sorted(number for number in later if number < after_entry))
+        return RollbackRange(conversation, None, head.incarnation, after_entry, head.count, tuple(asking), earlier)
+
     def _is_of_a_call(self, entry: ConversationEntry) -> bool:
         """Whether an entry is for a call of this agent, which was made or has waited for its start."""
         return isinstance(entry, CallRequested | CallWaits) and entry.agent == self._agent
@@ -197,14 +233,14 @@ class Rollbacks:
             requested = first.entry
             if requested.outer in spared or requested.first_run in spared:
                 spared.add(requested.call_id)
-            elif chosen.after_entry < first.number and requested.call_id not in chosen.asking:
+            elif chosen.covers(first.number) and requested.call_id not in chosen.asking:
                 call = of_conversation(first, chosen.conversation)
                 listed.append(call._replace(may_have_an_undo=call.call_id in taken_back))
         earlier = [rollback for rollback in _rollbacks_since_a_repetition(entries) if rollback != call_id]
         replaced = [
             of_conversation(first, chosen.conversation)
             for first in openings.replaced
-            if first.number > chosen.after_entry and first.entry.call_id not in spared
+            if chosen.covers(first.number) and first.entry.call_id not in spared
         ]
         return Scope(ScopeKind.ROLLBACK, call_id, listed, chosen.asking, earlier, replaced)
 

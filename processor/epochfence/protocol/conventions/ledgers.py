@@ -5,7 +5,7 @@ and it skips an entry that has none of the ledger's types.
 
 | ledger | its entries |
 |---|---|
-| `conversation` | the calls of a conversation, those that were rolled back, and its rollbacks |
+| `conversation` | the calls of a conversation, those that were rolled back, its rollbacks, and its turns |
 | `receipts` | how much of its conversation a model had received at the end of each turn |
 | `added` | the items that an adapter has added to a history which it cannot store |
 | `inner` | the calls within a call. The undo closes the ledger |
@@ -215,7 +215,39 @@ class CallTold:
         return _present(told=self.call_id, agent=self.agent, request=None if self.note is None else dict(self.note))
 
 
-ConversationEntry = CallRequested | CallTakenBack | CallWaits | RollbackBegun | CallAwaited | CallTold
+@dataclass(frozen=True, slots=True)
+class TurnMark:
+    """The beginning or the end of one try of a chat turn. `turn` and `after` are digests of ids."""
+
+    turn: str
+    agent: str
+    after: str | None = None
+    """The newest turn that the application had stored."""
+    is_declared: bool = False
+    """Whether the application has given the ids. Otherwise `turn` is a framework's id, and `after` is not known."""
+    is_end: bool = False
+    bookmark: str | None = None
+    """At the end: the bookmark of the last request to the model."""
+
+    def to_fields(self) -> dict[str, Any]:
+        """The JSON object that is stored."""
+        facts = _present(agent=self.agent, after=self.after, declared=self.is_declared or None, bookmark=self.bookmark)
+        return {"ends" if self.is_end else "begins": self.turn, **facts}
+
+    @classmethod
+    def from_fields(cls, fields: Fields) -> Self:
+        """Read a stored entry."""
+        return cls(
+            turn=fields.get("ends") or fields["begins"],
+            agent=fields["agent"],
+            after=fields.get("after"),
+            is_declared=fields.get("declared", False),
+            is_end="ends" in fields,
+            bookmark=fields.get("bookmark"),
+        )
+
+
+ConversationEntry = CallRequested | CallTakenBack | CallWaits | RollbackBegun | CallAwaited | CallTold | TurnMark
 
 _FIELDS_OF_A_REQUEST = frozenset({"call", "tool", "agent", "outer", "step", "first", "target", "awaited", "person"})
 
@@ -235,7 +267,9 @@ def _conversation_entry(fields: Fields) -> ConversationEntry:
         return CallTakenBack(fields["taken_back"], fields["tool"], agent)
     if "waits" in fields:
         return CallWaits(fields["waits"], agent)
-    return RollbackBegun(fields["rollback"], agent)
+    if "rollback" in fields:
+        return RollbackBegun(fields["rollback"], agent)
+    return TurnMark.from_fields(fields)
 
 
 def conversation(name: str) -> Ledger[ConversationEntry]:
@@ -263,6 +297,10 @@ class Receipt:
     """A digest of the id of the turn's last tool call."""
     base_reply: str = ""
     """A digest of the last reply in the history on which the turn began."""
+    attachments: str = ""
+    """A digest of the attachments of the user's message."""
+    message: str = ""
+    """A digest of the framework's id of that message."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
@@ -275,6 +313,8 @@ class Receipt:
             reply=self.reply or None,
             tool_call=self.tool_call or None,
             base_reply=self.base_reply or None,
+            attachments=self.attachments or None,
+            message=self.message or None,
         )
 
     @classmethod
@@ -289,6 +329,8 @@ class Receipt:
             fields.get("reply", ""),
             fields.get("tool_call", ""),
             fields.get("base_reply", ""),
+            fields.get("attachments", ""),
+            fields.get("message", ""),
         )
 
 

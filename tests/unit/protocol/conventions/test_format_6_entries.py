@@ -2,7 +2,15 @@
 
 import pytest
 
-from epochfence.protocol.conventions.ledgers import CallRef, Heartbeat, KeyUse, heartbeats, key_use
+from epochfence.protocol.conventions.ledgers import (
+    CallRef,
+    Heartbeat,
+    KeyUse,
+    TurnMark,
+    conversation,
+    heartbeats,
+    key_use,
+)
 
 CALL = CallRef("key/pay/7", 3)
 
@@ -25,3 +33,14 @@ def test_the_use_of_a_key(use, fields, is_other):
 @pytest.mark.parametrize(("beat", "fields"), [(Heartbeat(), {}), (Heartbeat(2_000), {"paused_ms": 2_000})])
 def test_a_heartbeat_with_and_without_a_pause(beat, fields):
     assert (beat.to_fields(), heartbeats(CALL).parse(fields)) == (fields, beat)
+
+
+@pytest.mark.parametrize(
+    ("mark", "fields"),
+    [
+        (TurnMark("b", "", "a", is_declared=True), {"begins": "b", "agent": "", "after": "a", "declared": True}),
+        (TurnMark("b", "", is_end=True, bookmark="x/1"), {"ends": "b", "agent": "", "bookmark": "x/1"}),
+    ],
+)
+def test_the_marks_of_a_turn(mark, fields):
+    assert (mark.to_fields(), conversation("chat").parse(fields)) == (fields, mark)

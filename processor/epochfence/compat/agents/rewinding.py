@@ -4,19 +4,19 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from epochfence.agents.history.missed_calls import MissedCallsReader
-from epochfence.agents.history.placement import KeptHistory, LoggedCall, LoggedConversation, end_of
-from epochfence.calls import receipts
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import Numbered
 from epochfence.calls.conversations import entries_before
+from epochfence.compat.agents.placement import KeptHistory, LoggedCall, LoggedConversation, end_of
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallTold, ConversationEntry
+from epochfence.protocol.conventions.ledgers import CallRequested, CallTold, ConversationEntry, TurnMark
 
 _UNPLACED = (
     "these messages do not show after which call to rewind. Nothing was undone. Pass them as the model got them, with "
     "their tool calls, or pass no messages to undo every call. Or name the last call to keep: "
-    "`fence.rollback(conversation, after=call_id)`, with a call_id from `fence.calls_of(conversation)`"
+    "`fence.rollback(conversation, after=call_id)`, with a call_id from `fence.calls_of(conversation)`. If turns "
+    "have ids, name the last turn to keep: `fence.rollback(conversation, after_turn=turn)`"
 )
 
 
@@ -29,12 +29,15 @@ async def bookmark_at_end(
     head = await ledger.require_head("a rewind")
     if head.incarnation is None:
         return None
-    newest_first = await receipts.recent(log, reader.agent, conversation, most=None)
+    of_receipts = log.ledger(ledgers.receipts(reader.agent, conversation))
+    receipts = [numbered.entry for numbered in await of_receipts.entries(await of_receipts.head())]
     listed = await reader.calls.calls_of(conversation)
+    entries = await ledger.entries(head)
     logged = LoggedConversation(
-        calls=_calls_of_models(await ledger.entries(head), reader.agent),
-        receipts=[(entries_before(receipt.end, head), receipt) for receipt in reversed(newest_first)],
+        calls=_calls_of_models(entries, reader.agent),
+        receipts=[(entries_before(receipt.end, head), receipt) for receipt in receipts],
         standing=[seen.number for seen in listed if seen.may_stand and seen.entry.get("path")],
+        has_declared_turns=any(isinstance(one.entry, TurnMark) and one.entry.is_declared for one in entries),
     )
     if bookmark is not None:
         history = replace(history, bookmarked=entries_before(bookmark, head))

@@ -18,7 +18,7 @@ from itertools import groupby, pairwise
 from typing import Any, NamedTuple
 
 from epochfence.agents.history.rules import Message, MessageKind, new_ids
-from epochfence.agents.history.turns import Exchange, Turn
+from epochfence.compat.agents.text_turns import Exchange, TextTurn, differ
 from epochfence.protocol.conventions.ledgers import Receipt
 
 CallName = tuple[str, str]
@@ -46,13 +46,15 @@ class LoggedConversation:
     """Each with the number at which its turn ended."""
     standing: Sequence[int]
     """The model's calls whose effects may stand."""
+    has_declared_turns: bool = False
+    """Such turns leave no digest of their texts."""
 
 
 @dataclass(frozen=True)
 class KeptHistory:
     """The history's side of the comparison."""
 
-    turn: Turn | None
+    turn: TextTurn | None
     """Salted."""
     answered: Counter[CallName]
     messages: Sequence[Message[Any]]
@@ -102,6 +104,8 @@ def end_of(history: KeptHistory, log: LoggedConversation) -> int | None:
     at_least = _last_shown(unseen, history.answered | _made_in(history.spoken), bookmarked)
     if at_least >= max(log.standing, default=0) or _needs_no_search(history):
         return at_least
+    if log.has_declared_turns:
+        return at_least if history.has_all_calls else None
     ends = [max(end, at_least) for end in _possible_ends(history, log, at_least)]
     kept_counts = {bisect_right(log.standing, end) for end in ends}
     return max(ends) if len(kept_counts) == 1 else None
@@ -154,6 +158,7 @@ def _found_by_texts(history: KeptHistory, fitting: list[_LoggedTurn], turns: lis
     if history.turn is None:
         return []
     shown = history.turn.last_shown
+    fitting = [turn for turn in fitting if not (turn.receipt and differ(turn.receipt.attachments, shown.attachments))]
     found = [turn for turn in fitting if turn.key == shown.key or _began_on(turn.following, history.turn)]
     if not found or _is_one_chain(turns[turns.index(found[-1]) :]):
         return found
@@ -162,7 +167,7 @@ def _found_by_texts(history: KeptHistory, fitting: list[_LoggedTurn], turns: lis
     return found + [turn for turn in later if turn.has_text_of(shown) or _have_one_base(turn, first)]
 
 
-def _began_on(logged: _LoggedTurn | None, turn: Turn) -> bool:
+def _began_on(logged: _LoggedTurn | None, turn: TextTurn) -> bool:
     """Whether the application has sent this history when it began a logged turn."""
     if logged is None:
         return False
@@ -238,7 +243,7 @@ def _made_in(spoken: Sequence[Message[Any]]) -> Counter[CallName]:
 
 
 def _last_exchange(spoken: Sequence[Message[Any]]) -> Sequence[Message[Any]]:
-    """The messages of `Turn.last_shown`."""
+    """The messages of `TextTurn.last_shown`."""
     users = [at for at, message in enumerate(spoken[:-1]) if message.kind is MessageKind.USER]
     return spoken[max(users, default=0) :]
 

@@ -1,0 +1,60 @@
+"""Keeps the fence's changes of a history out of LangGraph's streams, which applications show to their users.
+
+LangGraph has no option for this, so both functions use its internals. If those change, only the streams are affected.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+from uuid import uuid4
+
+from epochfence.agents.history.rules import without_notes
+from epochfence.errors import extra
+
+with extra("langchain"):
+    from langchain_core.messages import RemoveMessage
+    from langchain_core.runnables import RunnableConfig
+
+_SEND = "__pregel_send"
+"""The function in a task's config through which its node writes to the graph's channels."""
+_RETURN = "__return__"
+"""If a task writes to this channel, the stream shows that value in place of its other writes."""
+_NOT_STATE = ("__", "branch:", "join:")
+
+
+def unstreamed(message: Any, config: RunnableConfig) -> Any:
+    """Keep a message out of `stream_mode="messages"`. Its handler skips each message whose id it has seen."""
+    message.id = message.id or str(uuid4())
+    for handler in getattr(config.get("callbacks"), "handlers", ()):
+        if isinstance(seen := getattr(handler, "seen", None), set):
+            seen.add(message.id)
+    return message
+
+
+def hide_from_updates(changes: Sequence[Any], stored: Sequence[Any], task_config: RunnableConfig) -> None:
+    """Let `stream_mode="updates"` show only those `changes` that are new calls and answers. The state gets them all.
+
+    The reducer can insert a message only if the node writes the whole history again.
+    """
+    configurable = task_config.get("configurable", {})
+    send = configurable.get(_SEND)
+    if send is None or not changes:
+        return
+    old_ids = {getattr(message, "id", None) for message in stored}
+    hidden = {message.id for message in changes if message.id in old_ids or _is_of_the_fence(message)}
+    shown: dict[str, Any] = {}
+
+    def send_and_show(writes: Sequence[tuple[str, Any]]) -> None:
+        is_first = not shown
+        for channel, value in writes:
+            if channel == "messages":
+                messages = value if isinstance(value, list) else [value]
+                shown.setdefault(channel, []).extend(one for one in messages if getattr(one, "id", None) not in hidden)
+            elif not channel.startswith(_NOT_STATE):
+                shown[channel] = value
+        send([*writes, (_RETURN, shown)] if is_first and shown else writes)
+
+    configurable[_SEND] = send_and_show
+
+
+def _is_of_the_fence(message: Any) -> bool:
+    return isinstance(message, RemoveMessage) or bool(message.text and not without_notes(message.text))

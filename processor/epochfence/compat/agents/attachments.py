@@ -1,0 +1,36 @@
+"""A digest of the images and files in a user's message. It is the same whenever that message is sent again."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from hashlib import sha256
+from typing import Any
+
+_OF_ONE_REQUEST = frozenset({"cache_control", "detail"})
+_SIGNED_URL = re.compile(r"(https?://[^?]*)\?(?:.*[&-])?(?:signature|sig|token)=", re.IGNORECASE)
+_GENERATED_ID = re.compile(r"lc_[0-9a-f-]{36}")
+"""LangChain gives each new content block such an id."""
+
+
+def digest_of_attachments(parts: Sequence[Any]) -> str:
+    """Empty if there are none. A part is a dict or an object of any SDK."""
+    if not parts:
+        return ""
+    digests = sorted(sha256(value).digest() for value in _values_in(parts))
+    return sha256(b"".join(digests)).hexdigest()
+
+
+def _values_in(part: Any) -> Iterator[bytes]:
+    if isinstance(part, bytes):
+        yield part
+    elif isinstance(part, str):
+        signed = _SIGNED_URL.match(part)
+        if not _GENERATED_ID.fullmatch(part):
+            yield (signed[1] if signed else part).encode(errors="replace")
+    elif isinstance(part, Sequence):
+        for item in part:
+            yield from _values_in(item)
+    else:
+        fields = part if isinstance(part, Mapping) else getattr(part, "__dict__", {})
+        for name, value in fields.items():
+            if name not in _OF_ONE_REQUEST and not str(name).startswith("_"):
+                yield from _values_in(value)

@@ -1,0 +1,92 @@
+"""Keeps the receipts of a conversation, and applies the rules of `text_turns` for one request to a model."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cached_property
+
+from epochfence.calls.bookmarks import Bookmark
+from epochfence.calls.call_log import CallLog, Numbered
+from epochfence.calls.conversations import Seen, entries_before
+from epochfence.clients.ledgers import LedgerHead
+from epochfence.compat.agents import text_turns
+from epochfence.compat.agents.text_turns import TextTurn
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRequested, Receipt
+
+_MOST_READ = 32
+
+
+class TextReceipts:
+    """The receipts of the latest turns. Neither they nor the history's `texts` are read before they are needed."""
+
+    def __init__(self, calls: CallLog, agent: str, conversation: str, texts: Callable[[], TextTurn | None]) -> None:
+        self._ledger = calls.ledger(ledgers.receipts(agent, conversation))
+        self._conversation = conversation
+        self._texts = texts
+        self._head: LedgerHead | None = None
+
+    @cached_property
+    def _turn(self) -> TextTurn | None:
+        texts = self._texts()
+        return None if texts is None else texts.salted(self._conversation)
+
+    async def _newest_first(self, most: int = _MOST_READ) -> list[Receipt]:
+        self._head = self._head or await self._ledger.head()
+        if self._head is None:
+            return []
+        entries = await self._ledger.entries(self._head, max(self._head.count - most, 0))
+        return [numbered.entry for numbered in reversed(entries)]
+
+    async def record_end(self, head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
+        """Append the turn's receipt. A turn before the first call needs one too, to differ from a summary."""
+        texts = self._texts()
+        if texts is None:
+            return
+        if reply is not None:
+            texts = texts.with_reply(reply)
+        receipt = texts.without_older().salted(self._conversation).receipt(bookmark)
+        if head is not None and head.incarnation is not None:
+            receipt = replace(receipt, end=Bookmark(head.count).text(head))
+        await self._ledger.append(receipt)
+
+    async def bookmark(self) -> str | None:
+        """The bookmark of the newest turn that the history shows as answered."""
+        texts = self._texts()
+        if texts is None or not texts.answered:
+            return None
+        for newest in await self._newest_first(1):
+            if text_turns.is_base_of(texts.without_older().salted(self._conversation), newest):
+                return newest.bookmark
+        assert self._turn is not None
+        receipt = text_turns.receipt_for(self._turn, await self._newest_first())
+        return None if receipt is None else receipt.bookmark
+
+    async def revoke_lost_turn(self, start: str | None) -> None:
+        """If the newest turn begins again, set its receipt back to the bookmark `start`."""
+        if self._turn is None:
+            return
+        revoked = text_turns.revocation(self._turn, await self._newest_first(), start)
+        if revoked is not None:
+            await self._ledger.append(revoked)
+
+    async def entries_of_ended_turns(self, head: LedgerHead) -> int:
+        """The number of the conversation's entries at the last end of a turn."""
+        if self._turn is None:
+            return 0
+        receipt = text_turns.last_ended(self._turn, await self._newest_first())
+        return 0 if receipt is None else entries_before(receipt.end, head)
+
+    def is_earlier(self, seen: Seen, ended: int, *, has_older_bookmark: bool) -> bool:
+        """Whether a call is of an earlier turn. `ended` is the result of `entries_of_ended_turns`."""
+        return self._turn is None or text_turns.is_of_earlier_turn(
+            seen.entry, self._turn, has_turn_ended=seen.number <= ended, has_older_bookmark=has_older_bookmark
+        )
+
+    async def of_unended_turns(
+        self, requests: list[Numbered[CallRequested]], head: LedgerHead
+    ) -> list[Numbered[CallRequested]]:
+        """The requests whose turns are known to have left no receipt."""
+        recent = await self._newest_first()
+        ends = {receipt.turn: entries_before(receipt.end, head) for receipt in reversed(recent) if receipt.bookmark}
+        unread = entries_before(recent[-1].end, head) if len(recent) == _MOST_READ else 0
+        return [one for one in requests if one.number > ends.get(one.entry.note.get("turn", ""), unread)]

@@ -1,0 +1,77 @@
+"""The programs of docs/guides/restoring.md and of a history that the provider keeps, on OpenAI's SDK."""
+
+import asyncio
+import json
+from itertools import count
+
+import httpx
+import pytest
+
+from tests.support.frameworks import require
+from tests.support.frameworks.conversation import Seats
+from tests.support.frameworks.ready_made_page import run_block
+from tests.support.logs.shop import scene
+
+
+class Provider:
+    """Its model books the seat that the user names, unless an answer follows that message."""
+
+    def __init__(self):
+        self.numbers = count()
+        self.kept = {None: []}
+        self.read = []
+
+    def __call__(self, request):
+        body, name = json.loads(request.content), f"id{next(self.numbers)}"
+        self.read = self.kept[name] = body.get("messages") or self.kept[body["previous_response_id"]] + body["input"]
+        message, output = {"role": "assistant", "content": "Done."}, []
+        if self.read[-1].get("role") == "user":
+            call = {"name": "book", "arguments": json.dumps({"seat": int(self.read[-1]["content"][0]), "wait": 3})}
+            message = {"role": "assistant", "tool_calls": [{"id": name, "type": "function", "function": call}]}
+            output = [{"type": "function_call", "call_id": name, **call}]
+        return httpx.Response(200, json={"id": name, "choices": [{"message": message}], "output": output})
+
+
+async def opened(shop, heading):
+    require("loop")
+    seats, provider = Seats(), Provider()
+    page = await run_block("# A hand-written loop", __name__="page")
+    fence = await shop.open(book := seats.booking())
+    page = await run_block(heading, **page | {"TOOLS": [book], "fence": fence, "RESPONSES_SCHEMAS": []})
+    transport = httpx.AsyncClient(transport=httpx.MockTransport(provider))
+    client = page["AsyncOpenAI"](api_key="none", base_url="http://127.0.0.1", http_client=transport)
+    return page, await shop.stack.enter_async_context(client), seats, provider
+
+
+async def stop_in_the_tool(run, seats):
+    task, before = asyncio.ensure_future(run), len(seats.starts)
+    while len(seats.starts) == before and not task.done():
+        await asyncio.wait([task], timeout=0.1)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+@scene
+async def test_the_three_buttons(shop):
+    page, client, seats, provider = await opened(shop, "## The three buttons")
+    chat = page["Chat"](page["fence"], client, "trip")
+    await chat.send("a", "1")
+    await stop_in_the_tool(chat.send("b", "2"), seats)
+    await chat.send("c", "3")
+    assert [str(provider.read).count(f"seat {seat} is") for seat in seats.taken] == [0, 1, 1]
+    await chat.regenerate("c", "d")
+    assert (seats.taken, seats.starts) == ([1, 2, 3], [1, 2, 3, 3])
+    await chat.edit("b", "e", "4")
+    assert (seats.taken, len(provider.read)) == ([1, 4], 5)
+    await chat.edit("a", "f", "5")
+    assert seats.taken == [5]
+
+
+@scene
+async def test_a_history_that_the_provider_keeps(shop):
+    page, client, seats, provider = await opened(shop, "## A history that the provider keeps")
+    first = await page["run_kept_turn"](client, "1", "a", None, None)
+    await stop_in_the_tool(page["run_kept_turn"](client, "2", "b", "a", first.id), seats)
+    await page["run_kept_turn"](client, "2", "b", "a", first.id)
+    assert (seats.starts, str(provider.read).count("is yours")) == ([1, 2], 2)

@@ -1,0 +1,232 @@
+"""Turns with ids, and answers that an application has written. tests/system/test_chat_buttons.py has seeded chats."""
+
+import asyncio
+import json
+from contextlib import suppress
+from uuid import uuid4
+
+import pytest
+
+from epochfence.agents.history.rules import shows
+from epochfence.agents.loop import ToolLoop
+from epochfence.compat.agents.attachments import digest_of_attachments
+from epochfence.errors import UsageError
+from tests.support.frameworks import chat_buttons, require
+from tests.support.frameworks.conversation import Seats
+from tests.support.frameworks.neutral_chats import IN_THIS_ENVIRONMENT, Said
+from tests.support.logs.shop import scene
+
+ASKS = Said("user", "A seat, please.")
+DONE = Said("assistant", "Done.")
+each_framework = pytest.mark.parametrize("framework", IN_THIS_ENVIRONMENT)
+
+
+class Chat:
+    @classmethod
+    async def open(cls, shop, framework="loop", **options):
+        require(framework)
+        chat = cls()
+        chat.integration, chat.seats = IN_THIS_ENVIRONMENT[framework], Seats()
+        chat.book = chat.seats.booking(**options)
+        chat.fence = await shop.open(chat.book)
+        return chat
+
+    async def turn(self, turn, after, *seats, history=(ASKS,), **options):
+        """Each booking takes two seconds. Returns the framework's own id."""
+        replies = iter([*(Said("call", json.dumps({"seat": seat, "wait": 2}), f"c{seat}") for seat in seats), DONE])
+
+        def model(request):
+            self.request = request
+            return next(replies)
+
+        ids = {} if turn is None else {"turn": turn, "after": after}
+        return await self.integration.turn(self.fence, self.book, model, list(history), ids, **options)
+
+    async def stopped(self, *args, after_s=1, **options):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.turn(*args, **options), after_s)
+        await asyncio.sleep(60)
+
+    async def left_after(self, turn):
+        await self.fence.rollback("chat", after_turn=turn)
+        return self.seats.taken
+
+    def times_read(self, words):
+        return sum(said.text.count(words) for said in self.request)
+
+
+@pytest.mark.parametrize("seed", range(12, 16))
+def test_seeded_chats(seed):
+    chat_buttons.play(IN_THIS_ENVIRONMENT["loop"], seed, has_ids=True)
+
+
+# ---- rollbacks ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("wrong", ["b", "", 1.5, True])
+@scene
+async def test_an_unknown_turn_is_refused(shop, wrong):
+    chat = await Chat.open(shop)
+    await chat.turn("a", None, 1)
+    with pytest.raises(UsageError):
+        await chat.left_after(wrong)
+    assert chat.seats.taken == [1]
+
+
+@scene
+async def test_a_chat_without_calls_can_be_edited(shop):
+    chat = await Chat.open(shop)
+    await chat.turn(first := uuid4(), None)
+    for kept in (str(first), None):
+        report = await chat.fence.rollback("chat", after_turn=kept)
+        assert (report.undone, report.not_undone) == ([], [])
+
+
+@scene
+async def test_overlapping_turns_keep_their_own_calls(shop):
+    chat = await Chat.open(shop)
+    first, second = (ToolLoop(chat.fence, "chat", [], [chat.book], turn=turn) for turn in "ab")
+    for seat, loop in enumerate([first, second, first, second]):
+        await loop.call("book", {"seat": seat}, response_id=f"r{seat}", tool_call_id="c")
+    assert await chat.left_after("b") == [0, 1, 2, 3]
+    assert await chat.left_after("a") == [0, 2]
+
+
+@scene
+async def test_a_turn_that_is_resent_after_another_comes_after_it(shop):
+    chat = await Chat.open(shop)
+    await chat.stopped("a", None, 1)
+    await chat.turn("b", None, 2)
+    await chat.turn("a", "b", 3)
+    assert await chat.left_after("a") == [1, 2, 3]
+    assert await chat.left_after("b") == [2]
+
+
+@scene
+async def test_a_late_duplicate_of_a_stored_turn_keeps_its_place(shop):
+    chat = await Chat.open(shop)
+    await chat.turn("a", None, 1)
+    await chat.turn("b", "a", 2)
+    await chat.turn("a", "b")
+    assert await chat.left_after("b") == [1, 2]
+    assert await chat.left_after("a") == [1]
+
+
+@scene
+async def test_a_keyed_call_and_a_step_stay_with_the_kept_turn(shop):
+    chat = await Chat.open(shop, key="seat")
+    await chat.turn("a", None, 1)
+    await shop.ask(chat.fence, chat.book, 2, conversation="chat")
+    await chat.turn("b", "a", 1, 3)
+    await shop.ask(chat.fence, chat.book, 4, conversation="chat")
+    await ToolLoop(chat.fence, "chat", [], [], turn="c", after="a").rewind()
+    assert chat.seats.taken == [1, 2]
+
+
+@each_framework
+@scene
+async def test_a_rollback_knows_the_turns_if_nothing_is_restored(shop, framework):
+    chat = await Chat.open(shop, framework)
+    await chat.turn("a", None, 1, restore="nothing")
+    await chat.turn("b", None, restore="nothing")
+    assert chat.request == [ASKS]
+    await chat.turn("c", None, 2, restore="nothing")
+    assert await chat.left_after("b") == [1]
+
+
+@pytest.mark.parametrize("framework", ["langchain", "pydantic_ai"])
+@scene
+async def test_the_id_of_the_framework_names_a_turn(shop, framework):
+    chat = await Chat.open(shop, framework)
+    ids = [await chat.turn(None, None, *seats) for seats in ([1], [2], [], [3])]
+    assert await chat.left_after(ids[2]) == [1, 2]
+    assert await chat.left_after(ids[0]) == [1]
+
+
+@scene
+async def test_a_rewind_by_texts_refuses_a_chat_with_ids(shop):
+    chat = await Chat.open(shop)
+    await chat.turn("a", None, 1)
+    await chat.turn("b", "a", 2)
+    with pytest.raises(UsageError, match="after_turn"):
+        await chat.integration.rewind(chat.fence, [ASKS, DONE])
+    assert chat.seats.taken == [1, 2]
+
+
+# ---- restoring ------------------------------------------------------------------------------------------------------
+
+
+@each_framework
+@scene
+async def test_ids_may_begin_at_any_turn(shop, framework):
+    chat = await Chat.open(shop, framework)
+    await chat.turn(None, None, 1)
+    await chat.turn("b", "a", 2, history=[ASKS, DONE, ASKS])
+    assert chat.times_read("seat 1") == 0
+    with pytest.raises(UsageError, match="before its turns had ids"):
+        await chat.left_after(None)
+    assert await chat.left_after("a") == [1]
+
+
+@scene
+async def test_a_resend_of_the_newest_stored_turn_is_a_retry(shop):
+    chat = await Chat.open(shop)
+    await chat.turn("a", None, 1)
+    await chat.turn("b", "a", 2)
+    await chat.turn("b", "b")
+    assert [said.text for said in chat.request[::2]] == [ASKS.text, "seat 2 is yours"]
+
+
+@scene
+async def test_a_wrong_after_hides_no_call_and_is_logged(shop, caplog):
+    chat = await Chat.open(shop)
+    await chat.turn("a", None, 1)
+    await chat.turn("b", "the id of the reply")
+    assert (chat.times_read("seat 1 is yours"), "names no turn" in caplog.text) == (1, True)
+
+
+@each_framework
+@scene
+async def test_the_provider_gets_a_note_and_its_message_once(shop, framework):
+    chat = await Chat.open(shop, framework)
+    await chat.turn("a", None, 1)
+    await chat.fence.rollback("chat")
+    await chat.turn("b", "a", 2, 3, provider_keeps=True)
+    assert list(map(chat.times_read, [ASKS.text, "taken back", "is yours"])) == [1, 1, 2]
+
+
+@each_framework
+@pytest.mark.parametrize("turn", [None, "b"])
+@pytest.mark.parametrize("answer", ["Stopped", "seat 1 is yours"])
+@scene
+async def test_only_the_real_answer_accounts_for_a_call_of_a_stopped_turn(shop, framework, turn, answer):
+    chat = await Chat.open(shop, framework)
+    await chat.stopped(turn and "a", None, 1, 2, after_s=3)
+    closed = [Said("call", '{"seat": 1}', "c1"), Said("answer", answer, "c1"), Said("assistant", "Stopped")]
+    await chat.turn(turn, "a", history=[ASKS, *closed, Said("user", "Well?")])
+    assert [chat.times_read(f"seat {seat} is yours") for seat in (1, 2)] == [1, 2 in chat.seats.taken]
+
+
+@each_framework
+@scene
+async def test_a_second_photo_is_no_retry_of_the_first(shop, framework):
+    chat = await Chat.open(shop, framework)
+    taxi, dinner = (ASKS._replace(extra=f"https://example.com/{name}.png") for name in ("taxi", "dinner"))
+    await chat.stopped(None, None, 1, 2, after_s=3, history=[taxi])
+    for history, last in (([dinner], "user"), ([taxi, dinner], "user"), ([taxi], "answer")):
+        await chat.stopped(None, None, 3, history=history)
+        assert chat.request[-1].role == last
+
+
+def test_an_attachment_is_the_same_under_a_new_signature():
+    def digest(query, **more):
+        return digest_of_attachments([{"type": "image", "url": f"https://example.com/photo?{query}", **more}])
+
+    assert digest("X-Amz-Date=1&X-Amz-Signature=a") == digest("sig=b", cache_control={"type": "ephemeral"})
+    assert digest("id=1") != digest("id=2")
+
+
+@pytest.mark.parametrize("returned", [None, True, 12, "ok", {"name": "Zoë\nMüller", "seats": [1, 2.5]}])
+def test_an_answer_shows_a_value_in_any_format(returned):
+    assert all(shows(answer, returned) for answer in (json.dumps(returned), str(returned), {"result": returned}))
+    assert not shows("Stopped: the token has expired after 120 s", returned)
