@@ -169,6 +169,7 @@ def _reading(fence: Fence, history: History, restore: Restore) -> Callable[[], A
         history.turn,
         has_open_calls=bool(history.unanswered),
         answers_to=history.answers_to,
+        stopped=fence._core.steps.stopped,
     )
 
 

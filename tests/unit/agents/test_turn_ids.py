@@ -230,3 +230,30 @@ def test_an_attachment_is_the_same_under_a_new_signature():
 def test_an_answer_shows_a_value_in_any_format(returned):
     assert all(shows(answer, returned) for answer in (json.dumps(returned), str(returned), {"result": returned}))
     assert not shows("Stopped: the token has expired after 120 s", returned)
+
+
+_CALL = Said("call", '{"seat": 1, "wait": 2}', "c1")
+_CLOSED = [_CALL, Said("answer", "Cancelled by the user", "c1")]
+
+
+@pytest.mark.parametrize("framework", ["loop", "langchain"])
+@pytest.mark.parametrize("turn", [None, "a"])
+@pytest.mark.parametrize(
+    "since",
+    [
+        pytest.param(_CLOSED, id="the model goes on"),  # github.com/dcdpr/jp/pull/852
+        pytest.param([_CALL, ASKS], id="sent again"),  # github.com/open-webui/open-webui/issues/24940
+        pytest.param(
+            [*_CLOSED, ASKS], id="closed by the next message"
+        ),  # github.com/assistant-ui/assistant-ui/pull/821
+        # github.com/SEMOSS/semoss-ui/pull/3329
+        pytest.param([*_CLOSED, Said("user", "That was cut short."), DONE, ASKS], id="a hidden exchange"),
+        pytest.param([Said("user", "Hello?")], id="only the request stays"),  # github.com/letta-ai/lettabot/pull/366
+    ],
+)
+@scene
+async def test_a_stopped_call_is_read_once(shop, framework, turn, since):
+    chat = await Chat.open(shop, framework)
+    await chat.stopped(turn, None, 1)
+    await chat.turn(turn, None, history=[ASKS, *since])
+    assert chat.times_read("seat 1 is yours") == 1

@@ -178,6 +178,7 @@ class MissedCallsReader:
         *,
         has_open_calls: bool = False,
         answers_to: AnswersTo | None = None,
+        stopped: Container[str] = (),
     ) -> Missed:
         """The calls of a model that its history lacks. Run it in the fence's event loop."""
         if self.site is not None and self.site.asked:
@@ -195,7 +196,8 @@ class MissedCallsReader:
 
         # 2. Match them with its answers, apart from those that the application has written.
         closed: set[str] = set()
-        if answers_to and turn.is_unanswered and (requests := requests_to_check(entries, self.agent, answers_to)):
+        only = None if turn.is_unanswered else stopped  # within a turn, the other answers have just come from the fence
+        if answers_to and (requests := requests_to_check(entries, self.agent, answers_to, only)):
             requests = await turns.texts.of_unended_turns(requests, head)
             closed = await closed_by_application(self.calls.log, requests, answers_to)
         is_lost = _test_for_lost([], is_known, (), closed)

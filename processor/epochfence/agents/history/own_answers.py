@@ -4,7 +4,7 @@ If a hook has changed a real answer, it may look the same. Its call is then rest
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 from epochfence.agents.history.model_messages import is_about_given_up_call
@@ -23,11 +23,16 @@ _MOST_CHECKED = 64
 
 
 def requests_to_check(
-    entries: Sequence[Numbered[ConversationEntry]], agent: str, answers_to: AnswersTo
+    entries: Sequence[Numbered[ConversationEntry]], agent: str, answers_to: AnswersTo, only: Container[str] | None
 ) -> list[Numbered[CallRequested]]:
-    """The requests of a model that have an answer of unknown origin, and no later mark for the end of their turn."""
+    """The requests of a model that have an answer of unknown origin, and no later mark for the end of their turn.
+
+    `only`: the short names of the model's calls that may have been closed, or None for any.
+    """
     ends = {one.entry.turn: one.number for one in entries if isinstance(one.entry, TurnMark) and one.entry.bookmark}
     requests = [request for request in first_entries(entries, agent) if request.entry.note.get("path")]
+    if only is not None:
+        requests = [request for request in requests if request.entry.note["path"][0][0] in only]
     unended = [request for request in requests if request.number > ends.get(request.entry.note.get(TURN_ID, ""), 0)]
     return [request for request in unended[-_MOST_CHECKED:] if answers_to(_tool_call_id(request))]
 

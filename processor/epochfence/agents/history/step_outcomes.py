@@ -6,6 +6,7 @@ A success that was returned is in the program's memory, and a crash may still lo
 2. for every process, once this fence has closed without an error.
 """
 
+from asyncio import CancelledError
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -35,12 +36,14 @@ class StepOutcomes:
         self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MOST_REMEMBERED)
         """(conversation, call_id) -> the note of the request."""
         self._has_reader = False
+        self.stopped: dict[str, None] = BoundedDict(_MOST_REMEMBERED)
+        """The short names of the calls of models whose newest caller has stopped waiting."""
 
     async def wait(self, calls: Calls, started: Started) -> Ended:
         """Wait for a call on behalf of its caller, and note whether the caller gets a success."""
         request = started.call.request
         if request.conversation is None or TOOL_CALL not in request.note:
-            return await calls.wait(started)
+            return await self._wait_for_model(calls, started)
         step = request.identity.step
         self._waiting[step] += 1
         try:
@@ -55,6 +58,18 @@ class StepOutcomes:
         if isinstance(ended.outcome, Committed):
             self._returned[request.conversation, ended.outcome.call_id] = request.note
         return ended
+
+    async def _wait_for_model(self, calls: Calls, started: Started) -> Ended:
+        path = started.call.request.note.get("path")
+        if not path:
+            return await calls.wait(started)
+        outermost = path[0][0]
+        self.stopped.pop(outermost, None)
+        try:
+            return await calls.wait(started)
+        except CancelledError:
+            self.stopped[outermost] = None
+            raise
 
     def is_lost(
         self, conversation: str, entry: Mapping[str, Any], is_known: Callable[[str, str], bool] | None
