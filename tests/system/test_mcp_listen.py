@@ -224,3 +224,32 @@ def test_a_retry_after_a_dropped_connection_makes_no_second_effect(tmp_path: Pat
                 client = HttpClient(url, has_session=True)
             assert "The tool has run once" in words(messages_in(client.post(call))[-1]["result"])
         assert fence.held() == ["1", "2"]
+
+
+@pytest.mark.parametrize("has_session", [True, False])
+def test_a_retry_beside_a_read_makes_no_second_effect(tmp_path: Path, monkeypatch, has_session: bool) -> None:
+    with (
+        Fence(
+            tmp_path,
+            'other_tools = "finish"\n[tools.book]\nin_doubt = "finish"\nmax_timeout_s = 3\ntimeout_s = 3',
+            **log_in_file(tmp_path),
+        ) as fence,
+        in_this_process(fence, monkeypatch) as url,
+        ThreadPoolExecutor(1) as threads,
+    ):
+        client = HttpClient(url, has_session=has_session)
+        until(lambda: "under way" in client.words("book", seat="1", take_when="late"), "the call to start")
+        # A third call keeps the reply open, however slow this machine is.
+        mail = {"name": "mail", "arguments": {"to": "ada", "say_when": "end"}}
+        if has_session:
+            threads.submit(client.post, {"jsonrpc": "2.0", "id": 3, "method": "tools/call", "params": mail})
+        else:
+            threads.submit(client.call, "mail", **mail["arguments"])
+        try:
+            until(lambda: any("ada" in line for line in fence.done()), "the third call")
+            fence.let("late")
+            until(lambda: "has succeeded" in client.call("read", name="notes").text, "the note")
+            assert "was not run again" in client.words("book", seat="1", take_when="late")
+        finally:
+            fence.let("end")
+        assert fence.done().count("begin 1") == 1

@@ -24,7 +24,7 @@ _SHELL_VALUE = r"[\"']?((?<=\")[^\"\n]+(?=\")|(?<=')[^'\n]+(?=')|[^\s\"'-][^\s\"
 _NAMED_VALUES = (
     re.compile(r"[\"']([\w-]{1,64})[\"']: ?[\"']((?:[^\"'\\]|\\.)+)"),  # a member of a printed object
     re.compile(rf"(?<!\S)--([\w-]{{1,64}})[ =]{_SHELL_VALUE}"),  # an option of a command
-    re.compile(rf"(?<!\S)([A-Z][A-Z\d_]{{1,63}})={_SHELL_VALUE}"),  # a variable of a command
+    re.compile(rf"(?<![^\s=])([A-Z][A-Z\d_]{{1,63}})={_SHELL_VALUE}"),  # a variable of a command
     re.compile(r"(?:-H|--header)[ =][\"']?([\w-]{1,64}): ?([^\"'\n]+)"),
 )
 _NAMED_ITEM = re.compile(r"([\w.-]{1,64})(?:=|: ?)(.+)", re.DOTALL)

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 
 import pytest
 
@@ -147,6 +148,23 @@ def outage(count, seconds=100, on_alert=None):
     assert list(snapshot_faults(cluster)) == []
     assert cluster.prove().holds
     return shop, sorted(alerts), sorted(all_clears)
+
+
+def test_replicas_with_different_functions_each_get_the_alert():
+    async def alert(channel, story):
+        channels.append(channel)
+
+    async def scene():
+        async with (
+            replicas(cluster, 2, shop.tool, on_attention=partial(alert, "pager")) as opened,
+            replicas(cluster, 2, shop.tool, on_attention=partial(alert, "mail")),
+        ):
+            await call(opened[0], 1)
+            await asyncio.sleep(500)
+
+    cluster, shop, channels = MemoryCluster(1), Shop(down_until_s=100), []
+    run(scene())
+    assert sorted(channels) == ["mail", "pager"]
 
 
 def test_four_replicas_retry_and_alert_like_one():

@@ -240,6 +240,8 @@ SCHEMA = {"properties": {"word": {"anyOf": [{"$ref": "#/$defs/S"}]}}, "$defs": {
         (NO_CONFIG, {"word": "hunter2"}, False),
         (NO_CONFIG, {"steps": [{"run": ["deploy", "--port", 80, "--token", "hunter2"]}]}, False),
         (NO_CONFIG, {"args": ["-e", "DB_PASS=a hunter2"]}, False),
+        (NO_CONFIG, {"args": ["--env=DB_PASS=hunter2"]}, False),
+        (NO_CONFIG, {"args": ["--token", "--api-key", "-hunter2"]}, False),
         (NO_CONFIG, {"args": ["-H", "Authorization: Basic hunter2"]}, False),
         (NO_CONFIG, {"args": ["curl", "-u", "ada:hunter2"]}, False),
         (NO_CONFIG, {"args": ["HSET", "user:1", "password", "hunter2"]}, False),
