@@ -166,8 +166,10 @@ class Records:
             step = 2 * step
 
     def value_at(self, topic: str, number: int, offset: int) -> bytes | None:
-        """The value of one record, or None."""
-        return next((row[3] for row in self.rows(topic, number, offset, offset + 1)), None)
+        """The value of one record, or None. The processor asks this for each call, whose record is usually loose."""
+        with sqlite_use:
+            loose = self._db.execute(f'SELECT * FROM "{topic}-{number}" WHERE "offset" = ?', (offset,)).fetchall()
+        return next((row[3] for row in loose or self.rows(topic, number, offset, offset + 1)), None)
 
     def event_of(self, number: int, loan: Loan) -> bytes:
         """The value of the event that a loan names."""
