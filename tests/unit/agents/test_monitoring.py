@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import logging
 import re
+import threading
 from uuid import uuid4
 
 import pytest
@@ -16,6 +17,7 @@ from epochfence.clients import MemoryJournal
 from epochfence.clients.connections import outage
 from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError
+from epochfence.testing import MemoryCluster
 from tests.support.logs.shop import scene
 
 
@@ -187,6 +189,38 @@ async def test_a_close_with_enough_time_leaves_nothing(shop, lines):
     assert 8 <= asyncio.get_running_loop().time() < 10
     assert lines("waits for its open work", "running_calls", "pending_undos", *shop.ids)
     assert not lines("close_timeout")
+
+
+@pytest.mark.parametrize("hangs", ["tool", "finishing tool", "undo"])
+def test_abandoned_work_reports_no_end_while_its_thread_runs(hangs):
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def hang(_=None):
+        has_begun.set()
+        may_end.wait()
+
+    @fenced(undo=hang, key="order", timeout=600, in_doubt="finish" if hangs == "finishing tool" else "undo")
+    def charge(order: int) -> None:
+        if hangs != "undo":
+            hang()
+        raise TimeoutError
+
+    async def main():
+        cluster = MemoryCluster()
+        async with cluster.connect() as connection:
+            async with Fence.open([charge], connection=connection, close_timeout=0.1):
+                calling = asyncio.gather(asyncio.to_thread(charge, 1), return_exceptions=True)
+                await asyncio.to_thread(has_begun.wait)
+                if hangs == "undo":
+                    await calling
+                written = dict(connection.written)
+            assert isinstance((await calling)[0], Exception)
+            assert connection.written == written
+
+    try:
+        asyncio.run(main())
+    finally:
+        may_end.set()
 
 
 @pytest.mark.parametrize("seconds", [-1, float("nan"), float("inf"), "20"])

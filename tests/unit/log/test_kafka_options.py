@@ -198,6 +198,10 @@ def test_librdkafkas_log_goes_where_the_programs_goes(caplog: pytest.LogCaptureF
         producer.list_topics(timeout=0.5)
     producer.poll(0.5)
     assert any(record.name == "epochfence.librdkafka" for record in caplog.records)
+    with caplog.at_level(logging.INFO):
+        another = open_client(Producer, config("sender"))
+        another.poll(0.5)
+    assert sum(record.message.startswith("FAIL") for record in caplog.records) == 1
 
 
 SHORT_OF_MEMORY = """

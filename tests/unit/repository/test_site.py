@@ -1,8 +1,11 @@
 """The pages and the menu from which `make docs` builds the site."""
 
+import re
+
 import pytest
 
 from docs import site
+from epochfence import Fence
 
 
 def test_the_menu_has_each_page_of_the_manual_once():
@@ -19,6 +22,13 @@ def test_a_linked_file_or_folder_gets_a_page(tmp_path):
     assert example in (tmp_path / "examples/agents/on_mcp.py.md").read_text()
     assert "[decision.avsc](schemas/decision.avsc.md)" in (tmp_path / "schemas.md").read_text()
     assert (tmp_path / "docs/guides/console.png").read_bytes() == (site.ROOT / "docs/guides/console.png").read_bytes()
+
+
+def test_the_reference_leaves_out_the_plumbing_that_a_fence_still_has(tmp_path):
+    site.write_api(tmp_path)
+    assert all(hasattr(Fence, name) for name in site.PLUMBING["Fence"])
+    for page in ("epochfence.md", "epochfence.agents.md"):
+        assert re.search(r"\.Fence\n    options: .*!.*lacks_tool", (tmp_path / "api" / page).read_text())
 
 
 @pytest.mark.parametrize("link", ["gone.md#part", "gone.py", "../outside.md"])
