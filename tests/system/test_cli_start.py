@@ -66,6 +66,11 @@ def test_a_deciding_process_does_not_import_the_other_verbs(module: str) -> None
     assert [name for name in modules if f"{name}.".startswith(others)] == []
 
 
+def test_the_processor_of_a_file_imports_no_settings_and_no_kafka() -> None:
+    modules = said("import sys, epochfence.engine.file.background; print(*sys.modules)").split()
+    assert {"pydantic", "yaml", "confluent_kafka"} & set(modules) == set()
+
+
 def test_the_list_of_subcommands_imports_none_and_has_their_own_summaries() -> None:
     program = "from epochfence.cli.main import app; app(['--help'], standalone_mode=False)"
     modules = said(f"import sys; {program}; print(*sys.modules)").split()

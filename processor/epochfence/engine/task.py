@@ -20,9 +20,8 @@ from epochfence.engine.snapshots import SnapshotWriter
 from epochfence.engine.table_writing import Change, ChangedCall, Lacks, TableLag, changes_of, rows_of
 from epochfence.engine.timeout_gate import TIMEOUTS, TimeoutGate
 from epochfence.errors import ClusterError
-from epochfence.log.interface import Sink, SnapshotSink, TopicFacts
+from epochfence.log.interface import Sink, SnapshotSink, TopicFacts, decision_message_bytes
 from epochfence.log.running_hash import RunningChain
-from epochfence.log.topics import needed_message_bytes
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import DoubtEnd, doubt_end_of
 from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition, stated_topic_id
@@ -327,7 +326,7 @@ class PartitionTask:
         if self._snapshots is not None:
             self._snapshots.index.forget(self._ended.forgotten)
             size = len(self._held_key) + len(self._held) + len(tail)
-            room_bytes = needed_message_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
+            room_bytes = decision_message_bytes(checkpoint.max_body_bytes) * 7 // 8 - size
             snapshot = self._snapshots.header_for(checkpoint, self._unsealed_bytes + size, room_bytes)
         if snapshot is None:
             self._write_held(tail, sink)

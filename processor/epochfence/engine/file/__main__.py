@@ -8,12 +8,15 @@ LOCK is the inherited descriptor of the log's lock.
 import os
 import sys
 
+from epochfence.system.gc_tuning import spare_the_collector
+
 
 def main() -> None:
     """Start a process without a parent, which decides, and end."""
     if os.fork():
         # End at once, so that a program that waits for its children does not meet an unknown one.
         os._exit(0)
+    spare_the_collector()  # already for the imports
     from epochfence.engine.file.background import decide_in_background
 
     path, lock, options = sys.argv[1:]

@@ -13,7 +13,6 @@ from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.log.file.starting import READY, REFUSED
 from epochfence.logger import WARNING, Log, configure_logs_later
-from epochfence.system.gc_tuning import spare_the_collector
 
 log = Log()
 
@@ -45,7 +44,6 @@ def decide_in_background(path: str, lock: int, options: str) -> None:
     """Decide until no client needs it. Until it is ready or refuses, standard error is a pipe to the client."""
     place = Path(path)
     configure_logs_later(WARNING, _ErrorFile(place.with_name(f"{place.name}-processor.log")))
-    spare_the_collector()
     stopping = StopFlag()
     told = False
 
