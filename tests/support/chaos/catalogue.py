@@ -133,6 +133,8 @@ SCENARIOS: dict[str, Entry] = {
         sender_faults.a_turn_that_is_sent_again_when_it_was_forgotten,
     ),
     "newer-schema": Entry("sender: an enum symbol from a newer schema", sender_faults.a_newer_schema),
+    "dead-sender": Entry("sender: dies inside a transaction on `results`", sender_faults.dies_in_a_transaction),
+    "open-sender": Entry("sender: always has a transaction open on `results`", sender_faults.always_in_a_transaction),
     "5-mb": Entry("sender: a body of 5 MB", sender_faults.a_body_of_5_mb),
 }
 

@@ -1,6 +1,8 @@
-"""Senders that say things twice, too late, or too long, on a cluster that is disturbed."""
+"""Senders that say things twice, too late, too long or in open transactions, on a cluster that is disturbed."""
 
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
@@ -8,12 +10,14 @@ from epochfence.protocol.events import Event
 from epochfence.wire.codec import encode_event
 from epochfence.wire.schemas import TOPIC_OF_EVENT
 from tests.support.chaos.newer_sender import NEW_SYMBOL, NewerToolCall
-from tests.support.chaos.stage import Stage
+from tests.support.chaos.stage import PARTITIONS, Stage
 from tests.support.logs import builders
 
 HUGE_BYTES = 5 << 20
 RETENTION_MS = 3_000
 TURN = 24
+DEAD_SENDER_TIMEOUT_MS = 30_000
+CHECKPOINT_S = 4.0
 
 
 def said_twice_through_a_leader_change(stage: Stage) -> str:
@@ -79,6 +83,79 @@ def a_newer_schema(stage: Stage) -> str:
     verdicts, reasons = stage.verdicts(), stage.reasons()
     assert verdicts["known", "OPEN"] == reasons["new", "UNDECODABLE"] == TURN, (verdicts, reasons)
     return f"{TURN} calls were opened; {TURN} events with the new symbol are UNDECODABLE; {keeper.told()}"
+
+
+def dies_in_a_transaction(stage: Stage) -> str:
+    """Only the coordinator's timeout ends its transaction. While the timeouts wait, a worker joins and is killed."""
+    keeper = stage.keep(stage.processor())
+    with stage.pouring():
+        config = {"transactional.id": stage.topic("dead"), "transaction.timeout.ms": DEAD_SENDER_TIMEOUT_MS}
+        sender = Producer({"bootstrap.servers": stage.corner.bootstrap, **config})
+        sender.init_transactions(30)
+        _begin_on_results(stage, sender)
+        del sender  # its connections close, and nothing ends its transaction
+        stage.strike()
+        _send_timely_and_silent_calls(stage)
+        stage.recovered()
+        guest = stage.processor(slot="guest")
+        stage.decided_more(20)
+        assert not stage.verdicts()["timely", "COMMIT"], "the transaction ended before the rebalance"
+        guest.kill()
+    stage.all_decided()
+    return f"{_judge_timely_and_silent_calls(stage)}; {keeper.told()}"
+
+
+def always_in_a_transaction(stage: Stage) -> str:
+    """Like a Flink sink, it begins the next transaction before it commits the last one."""
+    keeper, over = stage.keep(stage.processor()), threading.Event()
+    senders = [stage.corner.transactional(name) for name in ("even", "odd")]
+
+    def checkpoints() -> int:
+        transactions = 1
+        while not over.wait(CHECKPOINT_S):
+            _begin_on_results(stage, senders[1])
+            senders[0].commit_transaction(30)
+            senders.reverse()
+            transactions += 1
+        senders[0].commit_transaction(30)
+        return transactions
+
+    with stage.pouring(), ThreadPoolExecutor(1) as thread:
+        _begin_on_results(stage, senders[0])
+        sending = thread.submit(checkpoints)
+        try:
+            stage.strike()
+            _send_timely_and_silent_calls(stage)
+            stage.until(lambda: stage.verdicts()["silent", "FENCE"] == TURN, "the timeouts are not starved")
+        finally:
+            over.set()
+        stage.sent += sending.result() * PARTITIONS
+    stage.all_decided()
+    return f"{_judge_timely_and_silent_calls(stage)}; {keeper.told()}"
+
+
+def _begin_on_results(stage: Stage, sender: Producer) -> None:
+    sender.begin_transaction()
+    for number in range(PARTITIONS):
+        call_id = stage.corner.call_id_in(number, "other")
+        result = encode_event(builders.result(1, call_id=call_id))
+        sender.produce(stage.topic("results"), result, call_id.encode(), number)
+    assert sender.flush(30) == 0
+
+
+def _send_timely_and_silent_calls(stage: Stage) -> None:
+    """Each call gets a timeout, and a timely one gets its result before that."""
+    call_ids = [f"{kind}-{number}" for kind in ("timely", "silent") for number in range(TURN)]
+    offsets = stage.send(builders.call(call_id=call_id, occurred_at_ms=2**50) for call_id in call_ids)
+    stage.until(lambda: stage.verdicts()["silent", "OPEN"] == TURN, "calls open behind the transaction")
+    stage.send(builders.result(1, call_id=call_ids[number], incarnation=offsets[number]) for number in range(TURN))
+    stage.send(builders.timeout(1, call_id=call_id) for call_id in call_ids)
+
+
+def _judge_timely_and_silent_calls(stage: Stage) -> str:
+    verdicts = stage.verdicts()
+    assert verdicts["timely", "COMMIT"] == verdicts["silent", "FENCE"] == TURN, verdicts
+    return f"{TURN} timely results committed, and {TURN} calls without one were fenced"
 
 
 def a_body_of_5_mb(stage: Stage) -> str:
