@@ -16,7 +16,7 @@ from bench.calls import file_log, fleet, mcp_latency, release_comparison, rollba
 from bench.calls.durable import compare
 from bench.harness import earlier_release, java_program, report, stage
 from bench.harness.workload import HUGE, LARGE, SMALL
-from bench.processor import latency, release, scale, throughput
+from bench.processor import latency, rebalance, release, scale, throughput
 from epochfence.engine.hot_path import is_compiled
 
 SECTIONS: dict[str, Callable[[int, bool], str | None]] = {
@@ -28,6 +28,7 @@ SECTIONS: dict[str, Callable[[int, bool], str | None]] = {
     "huge": partial(throughput.section, HUGE),
     "latency": latency.section,
     "scale": scale.section,
+    "rebalance": rebalance.section,
     "fleet": fleet.section,
     "file": file_log.section,
     "durable": compare.section,

@@ -59,13 +59,13 @@ def was_quiet(busy_shares: Sequence[float]) -> bool:
     return statistics.mean(busy_shares) <= _QUIET_SHARE
 
 
-def conditions(busy_shares: Sequence[float], *versions: str) -> str:
+def conditions(busy_shares: Sequence[float], *versions: str, if_busy: str = "so rates and times are left out") -> str:
     """The sentences that stand under a table."""
     facts = [f"{os.cpu_count()} cores of {_processor()}", f"SHA-256 at {cell(sha256_bytes_per_s() / 1e6)} MB/s"]
     facts += [f"Python {platform.python_version()}", f"epochfence {__version__}", f"hot path {hot_path()}"]
     load = f"Other programs used {statistics.mean(busy_shares):.0%} of the cores"
     if not was_quiet(busy_shares):
-        load += ", so rates and times are left out"
+        load += f", {if_busy}"
     return f"Measured on {datetime.now(UTC).date()}: {', '.join([*facts, *versions])}. {load}."
 
 
