@@ -103,6 +103,7 @@ def test_a_start_that_believes_what_no_checkpoint_seals_is_noticed() -> None:
 
 FAULTS_AND_ENDINGS = (
     "a broker takes no record of an ended transaction",
+    "a partition is kept through a rebalance",
     "a slot joins",
     "a slot leaves",
     "a timeout waits for hidden answers",

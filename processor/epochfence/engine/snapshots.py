@@ -210,7 +210,7 @@ class BackgroundRestores:
             restored.set_exception(error)
         return restored
 
-    def stop(self) -> None:
-        """Stop all restores. Each thread ends after its next answer from the cluster."""
-        for stop in self._stops.values():
-            stop.set()
+    def stop(self, but: Iterable[int] = ()) -> None:
+        """Stop the restores of all partitions but these. Each thread ends after its next answer from the cluster."""
+        for number in self._stops.keys() - but:
+            self._stops[number].set()

@@ -76,7 +76,8 @@ def examine_requests(newest: Mapping[int, int]) -> Iterator[Diagnosis]:
     """Find requests that the cluster does not know. `newest` has the highest version of each one that it knows."""
     lacking = {purpose for key, (version, purpose) in _NEEDED_REQUESTS.items() if newest.get(key, -1) < version}
     for purpose in sorted(lacking):
-        sentence = f"it does not offer {purpose}, so no processor can work on it: use another cluster or service tier"
+        effect = "no new log can be created" if purpose == "ids of topics" else "no processor can work"
+        sentence = f"it does not offer {purpose}, so {effect} on it: use another cluster or service tier"
         yield Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, "cluster", sentence)
 
 

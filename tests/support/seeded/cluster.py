@@ -5,19 +5,16 @@ import random
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from itertools import count, product
-from typing import Any, cast
-from unittest import mock
 
 from epochfence.clients.connections.interface import Appended, Batch
-from epochfence.engine.process import assignment
-from epochfence.engine.process.assignment import Restorer
+from epochfence.engine.process.assignment import ends_with_last_commit
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import PartitionHistory
 from epochfence.protocol.events import Event
 from epochfence.testing import MemoryCluster, MemoryConnection
-from epochfence.wire.codec import encode_event
+from epochfence.wire.codec import OutputDecoder, encode_event
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 from tests.support.independent.log import Log
@@ -55,15 +52,6 @@ class SeededCluster(MemoryCluster):
         ]
         self.group = Group(chance, partitions)
         self.transactions = Transactions(chance, self.group, self.logs, self)
-        self._restorer = Restorer(
-            self.facts,
-            self.parameters,
-            self.lookup,
-            *(cast("Any", None),) * 4,  # it is only asked what the log has
-            {},
-            lambda: False,
-            cast("Any", None),
-        )
         self._lives: dict[str, list[Life]] = {}
         self._retired: set[str] = set()
         self._running: dict[asyncio.Task[None], None] = {}
@@ -160,8 +148,9 @@ class SeededCluster(MemoryCluster):
 
     def stands(self, task: PartitionTask) -> bool:
         """See Room."""
-        with mock.patch.object(assignment, "KafkaHistory", lambda number, *_: self.logs[number]):
-            return self._restorer._ends_with_last_commit(task)
+        log = self.logs[task.number]
+        last, row = (log.last_record(topic) for topic in (self.facts.decisions_topic, self.facts.table_topic))
+        return ends_with_last_commit(task, last, row, OutputDecoder(self.lookup))
 
     def write(self, number: int, topic: str, producer: str, key: bytes, value: bytes | None) -> None:
         """See Brokers."""

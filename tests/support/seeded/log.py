@@ -70,6 +70,10 @@ class SeededLog:
         """Whether the last stable offset of an output is below its high watermark."""
         return bool(self._unstable[self._facts.decisions_topic] or self._unstable[self._facts.table_topic])
 
+    def last_record(self, topic: str) -> LogRecord | None:
+        """The newest committed record."""
+        return self._records[topic][-1] if self._records[topic] else None
+
     def stable_end(self, topic: str) -> int:
         """The last stable offset."""
         return self._unstable[topic][0].record.offset if self._unstable[topic] else self._ends[topic]

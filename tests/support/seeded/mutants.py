@@ -111,6 +111,7 @@ ROOM: dict[str, Callable[[], Any]] = {
     "a timeout waits for later transactions too": lambda: mock.patch.object(
         timeout_gate.TimeoutGate, "_note_barrier", _moves_the_barrier
     ),
+    "a partition is kept without asking the log": lambda: mock.patch.object(Life, "is_unchanged", return_value=True),
     "the watchdog sleeps": lambda: mock.patch.object(Watchdog, "due", return_value=[]),
 }
 """What is wrong, and what puts it in place."""

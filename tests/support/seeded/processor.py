@@ -81,6 +81,7 @@ class Life:
         """Where its closed calls lie, if not in memory."""
         self._room, self._chance = room, room.chance
         self._watchdogs: dict[int, Watchdog] = {}
+        self._set_aside: dict[int, PartitionTask] = {}
         self._lost_connection = False
         self._doubtful: set[int] = set()
         """Partitions that an aborted transaction has written to, until the log has told where they stand."""
@@ -106,7 +107,7 @@ class Life:
     async def _restore(self) -> None:
         """In this order: 1. pending offsets, 2. open transactions below the high watermark, 3. the log."""
         room = self._room
-        self._watchdogs = {}
+        earlier, self._set_aside, self._watchdogs = self._set_aside, {}, {}
         await self.wait_for_pending_offsets()
         for number in self.member.partitions:
             if self._chance.strikes("the group's offsets are forgotten", 0.05, self.name):  # after a week of silence
@@ -122,12 +123,27 @@ class Life:
                 log.age_table(self._chance.dice.randint(0, log.table_transactions))
             await self._may_die("before it recovers")
             try:
-                task = await self._recover(number, group[number])
+                task = await self._keep(earlier.get(number)) or await self._recover(number, group[number])
             except AbortableError as error:
                 raise ClusterError(f"could not complete the table: {error}") from None
             self.tasks[number] = task
             self._watchdogs[number] = Watchdog(GRACE_MS, task.records, asyncio.get_running_loop().time())
         self.wake.set()  # what came meanwhile has woken nobody
+
+    async def _keep(self, task: PartitionTask | None) -> PartitionTask | None:
+        if task is None:
+            return None
+        await self.wait_for_open_transactions(task.number)
+        if not self.is_unchanged(task):
+            return None
+        self._chance.counts["a partition is kept through a rebalance"] += 1
+        task.undo()
+        self._room.restored(task)
+        return task
+
+    def is_unchanged(self, task: PartitionTask) -> bool:
+        """Whether nobody else has written to a partition from before the rebalance."""
+        return self._room.stands(task)
 
     async def _recover(self, number: int, group: GroupPlace) -> PartitionTask:
         room = self._room
@@ -355,6 +371,7 @@ class Life:
                 await self._end_transaction(with_table=True)
         except AbortableError as error:
             await self._abort(str(error))
+        self._set_aside = self.tasks
         self.tasks, self._watchdogs, self._doubtful = {}, {}, set()
 
     async def _may_die(self, where: str, times: int = 1) -> None:

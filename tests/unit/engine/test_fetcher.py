@@ -8,6 +8,7 @@ from confluent_kafka import KafkaError, TopicPartition
 
 from epochfence.engine.kafka import fetching
 from epochfence.engine.kafka.fetching import Fetcher, can_be_read
+from epochfence.engine.process.worker import Halts, Worker
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.options import reader_config
@@ -89,6 +90,24 @@ def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_f
     for reported, believed in ((2, 2), (9, 9), (-1, 9), (1, 9)):
         inbox.get_watermark_offsets = lambda *_, end=reported, **__: (0, end)
         assert fetcher.look_at_ends(task)[results] == (1, believed)
+
+
+def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> None:
+    """They are fetched again after the next assignment, and a kept task would decide them twice."""
+    state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
+    facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
+    task = PartitionTask(0, facts, Parameters(), event_decoders(NoLookup()), state)
+    worker: Any = Worker.__new__(Worker)
+    worker._tasks, worker._set_aside, worker._halts = {0: task}, {}, Halts(None, None)
+
+    class Revoking(Inbox):
+        def consume(self, *_: Any) -> list[Came]:
+            worker._set_tasks_aside()
+            return super().consume()
+
+    Fetcher(Revoking(Came(0), Came(1)), INPUT_TOPICS, {}).fetch(worker._tasks, 0.0, lambda: False)
+    assert worker._set_aside == {0: task}
+    assert not task.merge.has_records()
 
 
 def test_undecided_records_are_those_that_wait_and_those_that_are_not_fetched_yet() -> None:

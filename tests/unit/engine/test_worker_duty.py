@@ -16,11 +16,12 @@ def test_a_worker_that_gets_partitions_has_something_to_decide_while_it_restores
     told: list[Duty] = []
 
     class Restorer:
-        def restore(self, _: Any) -> Any:
+        def restore(self, *_: Any) -> Any:
             assert told == [Duty.SOMETHING]
             raise Stopped
 
     worker: Any = Worker.__new__(Worker)
     worker._tell, worker._duty, worker._restorer = told.append, before, Restorer()
+    worker._set_aside = {}
     worker._on_assign(None, [TopicPartition("results", 0)])
     assert isinstance(worker._failure, Stopped)

@@ -1,9 +1,14 @@
-"""Handles assigned partitions: wait for pending offsets, recover each partition, complete its table."""
+"""Handles assigned partitions: wait for pending offsets, recover each partition, complete its table.
+
+A task from before the rebalance is *kept* if both outputs still end with its last commit. A worker with kept tasks
+restores its other partitions, the *gained* ones, after the rebalance, and decides the kept ones in between.
+"""
 
 import ctypes
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
+from concurrent import futures
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,10 +24,11 @@ from epochfence.engine.snapshots import BackgroundRestores, SnapshotWriter
 from epochfence.engine.table_writing import Change, table_row
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.interface import LogRecord, Sink, TopicFacts, further_back
+from epochfence.log.interface import CommittedRecord, LogRecord, Sink, TopicFacts
 from epochfence.log.kafka.errors import PASSING, RecordTooLargeError
 from epochfence.log.kafka.extra_partitions import extra_partitions
-from epochfence.log.kafka.reader import KafkaHistory, Stopped
+from epochfence.log.kafka.group_requests import committed_offsets
+from epochfence.log.kafka.reader import KafkaHistory, Stopped, high_watermarks, last_records
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.seal import Head, seq_named_in
@@ -33,11 +39,13 @@ from epochfence.wire.codec import (
     encode_checkpoint,
     event_decoders,
 )
+from epochfence.wire.errors import DecodeError
 
 log = Log()
 
 _PROGRESS_EVERY_S = 2.0
 _COMMITTED_TIMEOUT_S = 10.0
+_SERVE_EVERY_S = 0.01
 _METADATA_SPREADS_S = 2.0
 _FINISH_S = 5.0
 """After an abort a restore continues for this time even if the worker must stop. Otherwise a table would stay
@@ -56,6 +64,43 @@ class GroupPlace(NamedTuple):
     """The offset of each input, in their order."""
     named_seq: int | None
     """The seq of the checkpoint before them. None if an old version committed them."""
+
+
+class Assignment(NamedTuple):
+    """A worker's partitions after a rebalance."""
+
+    tasks: dict[int, PartitionTask]
+    kept: set[int]
+    gained: list[int]
+    """The partitions without a task, for `restore_gained`."""
+
+
+class _Loading(NamedTuple):
+    """A gained partition that is being read, and the high watermarks of its outputs before that began."""
+
+    number: int
+    ends: dict[tuple[str, int], int]
+
+
+def ends_with_last_commit(
+    task: PartitionTask,
+    last: CommittedRecord | LogRecord | None,
+    row: CommittedRecord | LogRecord | None,
+    outputs: OutputDecoder,
+) -> bool:
+    """Whether the newest committed records of `decisions` and `epoch-table` are those of the task's last commit."""
+    table_seq = task.seq - task.table_lacks.decisions
+    if last is None:
+        return task.seq == table_seq == 0
+    try:
+        checkpoint = outputs.glance(last.value).checkpoint
+        if checkpoint is None or Head(checkpoint.seq, checkpoint.chain.decisions) != task.committed_head:
+            return False
+        if row is None or row.key != CHECKPOINT_KEY:
+            return row is None and table_seq == 0
+        return row.value is not None and outputs.checkpoint(row.value).seq == table_seq
+    except DecodeError:
+        return False  # the restore explains it
 
 
 def group_offsets(facts: TopicFacts, task: PartitionTask) -> list[TopicPartition]:
@@ -93,6 +138,7 @@ class Restorer:
         restores: BackgroundRestores | None = None,
     ) -> None:
         self._facts = facts
+        self._output_topics = (facts.decisions_topic, facts.table_topic)
         self._parameters = parameters
         self._decoders = event_decoders(lookup)
         self._outputs = OutputDecoder(lookup)
@@ -107,9 +153,12 @@ class Restorer:
         self._stored_table = stored_table
         self._restores = restores
         self._reported_at = 0.0
+        self._loading: _Loading | None = None
 
-    def restore(self, assigned: list[TopicPartition]) -> dict[int, PartitionTask]:
-        """A task for each partition. Raises LogError, ClusterError, FencedError, UsageError or Stopped.
+    def restore(self, assigned: list[TopicPartition], earlier: dict[int, PartitionTask]) -> Assignment:
+        """Keep tasks of `earlier`, which is emptied, or else restore all partitions.
+
+        Raises LogError, ClusterError, FencedError, UsageError or Stopped.
 
         It first reads the group's offsets. There a read_committed consumer waits for the open transaction of a dead
         process. Then it reads the log. In the other order that transaction could commit unnoticed.
@@ -117,22 +166,102 @@ class Restorer:
         self._refuse_other_members(assigned)
         numbers = owned_partitions(self._facts, assigned)
         self._metrics.assigned(numbers)
+        tasks = self._unchanged({number: earlier[number] for number in numbers if number in earlier})
+        earlier.clear()
+        if self._restores is not None:
+            self._restores.stop(but=tasks)
+        if not tasks or not self._can_go_on_loading(numbers):
+            self._loading = None
+        if tasks:
+            _return_freed_memory()
+            return Assignment(tasks, set(tasks), [number for number in numbers if number not in tasks])
         group = self._wait_for_group_offsets(numbers)
-        tasks = {}
         for number in numbers:
-            tasks[number] = self._restore_at_start(number, group[number])
+            tasks[number] = self._restore_at_start(number, group[number], self._stops)
         _return_freed_memory()
-        return tasks
+        return Assignment(tasks, set(), [])
 
-    def _restore_at_start(self, number: int, group: GroupPlace) -> PartitionTask:
+    def _unchanged(self, tasks: dict[int, PartitionTask]) -> dict[int, PartitionTask]:
+        """The tasks whose partitions nobody else has written to."""
+        if not tasks:
+            return {}
+        places = self._wait_for_group_offsets(list(tasks))
+        lasts, rows = self._last_outputs(list(tasks), self._stops)
+        kept = {}
+        for number, task in tasks.items():
+            if (places[number].named_seq or 0) > task.seq:
+                continue  # another worker has committed, even if `decisions` has lost that
+            if ends_with_last_commit(task, lasts.get(number), rows.get(number), self._outputs):
+                kept[number] = task
+                self._metrics.restored(number)
+                log.info("kept", partition=number, seq=task.seq, calls=task.calls)
+        return kept
+
+    def _last_outputs(self, numbers: list[int], stop: Callable[[], bool]) -> list[dict[int, CommittedRecord]]:
+        return [last_records(self._admin, self._reader_config, topic, numbers, stop) for topic in self._output_topics]
+
+    def _can_go_on_loading(self, numbers: list[int]) -> bool:
+        """Whether the restore that this rebalance has interrupted is still wanted, and still reads the newest state."""
+        if self._loading is None or not self._loading.ends or self._loading.number not in numbers:
+            return False
+        number, ends = self._loading
+        self._wait_for_group_offsets([number])
+        return high_watermarks(self._admin, self._output_topics, [number]) == ends
+
+    def parking_offsets(self, gained: list[int]) -> list[TopicPartition]:
+        """Where the consumer waits in the inputs of gained partitions until they have a task: at their ends.
+
+        These are real offsets, because librdkafka resolves a logical one in the background, which races with a seek.
+        """
+        ends = high_watermarks(self._admin, self._facts.input_topics, gained)
+        return [TopicPartition(topic, number, offset) for (topic, number), offset in ends.items()]
+
+    def restore_gained(self, number: int, offsets_config: dict[str, Any], serve: Callable[[], bool]) -> PartitionTask:
+        """Restore a partition, and call `serve` between the reads. It must leave no transaction open.
+
+        Raises the errors of `restore`; Stopped also if `serve` returns False, or a rebalance has outdated the reading.
+        """
+
+        def stop() -> bool:
+            return not serve() or self._loading is None
+
+        self._loading = _Loading(number, {})
+        try:
+            place = self._wait_aside_for_group_offsets(number, offsets_config, stop)
+            self._loading = _Loading(number, high_watermarks(self._admin, self._output_topics, [number]))
+            return self._restore_at_start(number, place, stop)
+        finally:
+            self._loading = None
+            _return_freed_memory()
+
+    def _wait_aside_for_group_offsets(
+        self, number: int, config: dict[str, Any], stop: Callable[[], bool]
+    ) -> GroupPlace:
+        """Wait in a thread with another consumer, because a dead worker's offsets stay pending for many seconds."""
+        asked = [TopicPartition(topic, number) for topic in self._facts.input_topics]
+        while True:
+            thread = futures.ThreadPoolExecutor(1, "group offsets")
+            answer = thread.submit(committed_offsets, config, asked)
+            thread.shutdown(wait=False)
+            is_answered = False
+            while not is_answered:
+                is_answered = bool(futures.wait([answer], _SERVE_EVERY_S).done)
+                if stop():
+                    raise Stopped
+            try:
+                return group_place(self._facts, number, answer.result())
+            except ClusterError as error:
+                log.warning("waiting for the group's pending offsets", why=str(error))
+
+    def _restore_at_start(self, number: int, group: GroupPlace, stop: Callable[[], bool]) -> PartitionTask:
         knew_quota = self._transactions.pace.rate is not None
         try:
-            return self._restore(number, group)
+            return self._restore(number, group, stop)
         except TransactionAbortedError as error:
             if knew_quota or self._transactions.pace.rate is None:
                 raise ClusterError(f"could not complete the table of partition {number}: {error}") from None
         # A new start would meet the quota in the same way. This producer knows it now.
-        return self._restore_at_start(number, self._wait_for_group_offsets([number])[number])
+        return self._restore_at_start(number, self._wait_for_group_offsets([number])[number], stop)
 
     def after_abort(self, task: PartitionTask) -> PartitionTask:
         """The task of a partition after an aborted transaction with writes to it. The task has undone them.
@@ -140,26 +269,12 @@ class Restorer:
         Usually the log has no part of the transaction, and the task continues. Otherwise the partition is restored.
         This can also raise TransactionAbortedError.
         """
-        if self._ends_with_last_commit(task):
+        lasts, rows = self._last_outputs([task.number], lambda: False)
+        if ends_with_last_commit(task, lasts.get(task.number), rows.get(task.number), self._outputs):
             return task
         self._goes_on_until_s = time.monotonic() + _FINISH_S
         log.warning("the log has a part of the transaction that was aborted", partition=task.number)
-        return self._restore(task.number, self._wait_for_group_offsets([task.number])[task.number])
-
-    def _ends_with_last_commit(self, task: PartitionTask) -> bool:
-        """Whether both topics end with the task's last commit."""
-        history = KafkaHistory(task.number, self._admin, self._reader_config)
-        last = last_record(history, self._facts.decisions_topic)
-        table_seq = task.seq - task.table_lacks.decisions
-        if last is None:
-            return task.seq == table_seq == 0
-        checkpoint = self._outputs.glance(last.value).checkpoint
-        if checkpoint is None or Head(checkpoint.seq, checkpoint.chain.decisions) != task.committed_head:
-            return False
-        row = last_record(history, self._facts.table_topic)
-        if row is None or row.key != CHECKPOINT_KEY:
-            return row is None and table_seq == 0
-        return row.value is not None and self._outputs.checkpoint(row.value).seq == table_seq
+        return self._restore(task.number, self._wait_for_group_offsets([task.number])[task.number], self._stops)
 
     def _refuse_other_members(self, assigned: Iterable[TopicPartition]) -> None:
         """Without added partitions, a split of the four inputs shows that a member is no processor."""
@@ -197,11 +312,11 @@ class Restorer:
             return {}
         return {number: group_place(self._facts, number, answered) for number in numbers}
 
-    def _restore(self, number: int, group: GroupPlace) -> PartitionTask:
+    def _restore(self, number: int, group: GroupPlace, stop: Callable[[], bool]) -> PartitionTask:
         began = time.monotonic()
         recovered = Recovery(
             number,
-            KafkaHistory(number, self._admin, self._reader_config, self._stops),
+            KafkaHistory(number, self._admin, self._reader_config, stop),
             self._facts,
             self._parameters,
             self._decoders,
@@ -263,18 +378,6 @@ def _return_freed_memory() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
     if trim is not None:
         trim(0)
-
-
-def last_record(history: KafkaHistory, topic: str) -> LogRecord | None:
-    """The newest committed record."""
-    bounds = history.bounds(topic)
-    for start in further_back(bounds):
-        last = None
-        for last in history.read(topic, start, bounds.high_watermark):  # noqa: B007 - the last one is wanted
-            pass
-        if last is not None:
-            return last
-    return None
 
 
 def table_transactions(

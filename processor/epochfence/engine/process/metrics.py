@@ -8,7 +8,7 @@ its data. It does so seldom enough to use less than a hundredth of its time.
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, Histogram, ProcessCollector
@@ -106,10 +106,10 @@ class Metrics(Collector):
             self._restore[number] = done
 
     def assigned(self, numbers: list[int]) -> None:
-        """These partitions will be restored. Counts of others are dropped."""
+        """These partitions will be restored. The gauges are dropped until then."""
         self.health.assigned(numbers)
         with self._lock:
-            self._counts_of, self._looks, self._decided_to = {}, {}, {}
+            self._looks, self._decided_to = {}, {}
             self._restore = dict.fromkeys(numbers, 0.0)
 
     def restored(self, number: int) -> None:
@@ -117,16 +117,19 @@ class Metrics(Collector):
         self.restoring(number, 1.0)
         self.health.restored(number)
 
-    def arrived(self, tasks: Iterable[PartitionTask]) -> None:
-        """All partitions are restored."""
-        counts = {task.number: CallCounts(task.records) for task in tasks}
+    def arrived(self, tasks: Iterable[PartitionTask], kept: Container[int] = ()) -> None:
+        """The worker has these tasks. Those of the `kept` partitions are counted already."""
+        counts = {
+            task.number: self._counts_of[task.number] if task.number in kept else CallCounts(task.records)
+            for task in tasks
+        }
         with self._lock:
             self._counts_of = counts
-            self._restore = dict.fromkeys(counts, 1.0)
+            self._restore |= dict.fromkeys(counts, 1.0)
         self._next_look_at = 0.0
 
     def restored_again(self, task: PartitionTask) -> None:
-        """The partition was restored again after an abort."""
+        """The partition was restored after an abort, or after the rebalance that assigned it."""
         self._counts_of[task.number] = CallCounts(task.records)
 
     def has_partition(self, number: int) -> bool:

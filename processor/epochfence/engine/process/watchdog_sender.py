@@ -39,14 +39,18 @@ class Watchdogs:
         self._dogs: dict[int, Watchdog] = {}
         self._looked_at = 0.0
 
-    def arrived(self, tasks: Iterable[PartitionTask]) -> None:
-        """The worker has these partitions now, and no others."""
-        now_s = time.monotonic()
-        self._dogs = {task.number: Watchdog(self._grace_ms, task.records, now_s) for task in tasks}
+    def arrived(self, tasks: Iterable[PartitionTask], kept: Iterable[int] = ()) -> None:
+        """The worker has these tasks now, and no others. The epochs of `kept` partitions keep their age."""
+        self._dogs = {number: self._dogs[number] for number in kept}
+        for task in tasks:
+            if task.number not in self._dogs:
+                self.restored_again(task)
 
     def restored_again(self, task: PartitionTask) -> None:
-        """The partition was restored again. Epochs that were open before keep their age."""
-        self._dogs[task.number].observe(task.records, time.monotonic())
+        """The partition was restored. Epochs that were open before keep their age."""
+        now_s = time.monotonic()
+        dog = self._dogs.setdefault(task.number, Watchdog(self._grace_ms, (), now_s))
+        dog.observe(task.records, now_s)
 
     def committed(self, number: int, ended: TableChanges) -> None:
         """Take over the changes of a committed transaction."""

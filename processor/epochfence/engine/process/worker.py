@@ -14,8 +14,9 @@ It connects the tasks (task.py) to Kafka in a loop:
    part of the aborted transaction (protocol, *The seal*). So each partition with writes in it is compared with the log
    before it goes on.
 
-librdkafka reports a rebalance with callbacks during a fetch. Revoked: commit or abort, then drop the tasks. Lost:
-abort. Assigned: recover. An exception cannot pass through librdkafka, so it is stored and raised after the fetch.
+librdkafka reports a rebalance with callbacks during a fetch. Revoked: commit or abort, then set the tasks aside. Lost:
+the same with an abort. Assigned: keep or recover (assignment.py). An exception cannot pass through librdkafka, so it is
+stored and raised after the fetch.
 """
 
 import time
@@ -52,6 +53,7 @@ from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.options import (
+    group_offsets_config,
     open_client,
     processor_consumer_config,
     processor_producer_config,
@@ -166,6 +168,8 @@ _MAX_IDLE_PARTITIONS = 8
 _IDLE_POLL_S = 0.2
 _WAITING_POLL_S = 0.005
 _BLOCKED_RETRY_S = 1.0
+_SHARE_S = 0.1
+"""The restore of a gained partition and the deciding of the others each run for this time before they alternate."""
 _LEAVE_S = 10.0
 _MAX_ABORT_PAUSE_S = 2.0
 _TOPICS_WITHIN_S = 30.0
@@ -189,6 +193,7 @@ class Worker:
     _aborts_in_a_row = 0
     _turn = 0
     _blocked_until = 0.0
+    _restores_until_s = 0.0
     _offsets_took_s = 0.0
     _fresh = False
     """This poll has assigned partitions. They stay paused until it is over."""
@@ -217,6 +222,11 @@ class Worker:
         # The parent process has seen the topics. A broker that has just started may not know them yet.
         self._facts = topic_facts(admin, reader, settings.topic_prefix, _TOPICS_WITHIN_S, self._stopping)
         self._tasks: dict[int, PartitionTask] = {}
+        self._set_aside: dict[int, PartitionTask] = {}
+        """The tasks of the last assignment, in their committed state, while the group rebalances."""
+        self._gained: list[int] = []
+        """Assigned partitions that have no task yet."""
+        self._offsets_config = group_offsets_config(settings, bootstrap, stable=True)
         self._doubtful: set[int] = set()
         """Partitions with writes in an aborted transaction that were not compared with the log yet."""
         self._group: Any = None
@@ -325,7 +335,10 @@ class Worker:
     def _work(self) -> None:
         try:
             while not self._stopping():
-                self._round()
+                if self._gained:
+                    self._restore_gained(self._gained[0])
+                else:
+                    self._round()
                 self._look_at_halts()
         except Stopped:
             return  # it must stop during a restore
@@ -349,13 +362,13 @@ class Worker:
 
     # ---- once around ----------------------------------------------------------------------------------------------
 
-    def _round(self) -> None:
+    def _round(self, *, must_commit: bool = False) -> None:
         try:
             self._membership.raise_if_forgotten()
             fetched = self._fetch()
             self._settle_doubts()
             if self._pause_s() <= 0:
-                self._decide_and_commit(fetched)
+                self._decide_and_commit(fetched, must_commit)
             self._fetcher.balance(self._tasks)
             if self._watchdogs is not None:
                 self._metrics.watchdog_asked(self._watchdogs.look(self._tasks))
@@ -366,10 +379,10 @@ class Worker:
         except TransactionAbortedError as error:
             self._take_back(str(error))
 
-    def _decide_and_commit(self, fetched: int) -> None:
+    def _decide_and_commit(self, fetched: int, must_commit: bool) -> None:
         decided = self._decide(self._in_turn())
         is_dry = fetched == 0 and decided == 0
-        if self._is_time_to_commit(is_dry):
+        if self._is_time_to_commit(is_dry or must_commit):
             if is_dry and self._writes_tables_later and self._transactions.is_short:
                 self._send_offsets_and_decide_more()
             self._commit()
@@ -401,7 +414,7 @@ class Worker:
         return self._transactions.pace.free_at_s - time.monotonic()
 
     def _patience_s(self) -> float:
-        if self._uncommitted_since is not None:
+        if self._uncommitted_since is not None or self._gained:
             return 0.0
         if (pause_s := self._pause_s()) > 0:
             return min(pause_s, _IDLE_POLL_S)
@@ -534,13 +547,16 @@ class Worker:
         for number in sorted(self._doubtful):
             task = self._restorer.after_abort(self._tasks[number])
             if task is not self._tasks[number]:
-                self._tasks[number] = task
-                self._metrics.restored_again(task)
-                if self._watchdogs is not None:
-                    self._watchdogs.restored_again(task)
-                self._rewind([task])
+                self._continue_with(task)
             self._doubtful.discard(number)
             self._metrics.health.restored(number)
+
+    def _continue_with(self, restored: PartitionTask) -> None:
+        self._tasks[restored.number] = restored
+        self._metrics.restored_again(restored)
+        if self._watchdogs is not None:
+            self._watchdogs.restored_again(restored)
+        self._rewind([restored])
 
     def _rewind(self, tasks: Iterable[PartitionTask]) -> None:
         """Fetch the partitions of these tasks again from their present offsets."""
@@ -564,7 +580,7 @@ class Worker:
         If it left, another worker would get its partitions, halt them too, and perhaps leave as well.
         """
         halted = self._halts.reasons
-        is_over = bool(halted) and not self._doubtful and len(halted) == len(self._tasks)
+        is_over = bool(halted) and not self._doubtful and not self._gained and len(halted) == len(self._tasks)
         if self._tell is not None:
             is_idle = not self._tasks and self._membership.is_settled
             self._tell_duty(Duty.HALTED if is_over else Duty.NOTHING if is_idle else Duty.SOMETHING)
@@ -585,9 +601,7 @@ class Worker:
     def _after_callbacks(self) -> bool:
         """Raise the stored exception of a callback. Returns True if partitions were assigned; then drop what was
         fetched."""
-        if self._failure is not None:
-            failure, self._failure = self._failure, None
-            raise failure
+        self._raise_failure()
         if self._unrewound:
             # The partition was not lost after all, but it could not be rewound, so it must not be decided further.
             raise ClusterError(
@@ -597,12 +611,47 @@ class Worker:
             return False
         self._fresh = False
         self._consumer.resume(self._consumer.assignment())
+        self._announce_if_ready()
+        return True
+
+    def _raise_failure(self) -> None:
+        if self._failure is not None:
+            failure, self._failure = self._failure, None
+            raise failure
+
+    def _announce_if_ready(self) -> None:
+        if self._gained:
+            return
         numbers = ",".join(map(str, sorted(self._tasks)))
         calls = sum(task.calls for task in self._tasks.values())
         self._metrics.health.decides()
         log.info("ready", slot=self._slot, partitions=sorted(self._tasks), calls=calls)
         self._announce(f"ready slot={self._slot} partitions={numbers}")
-        return True
+
+    def _restore_gained(self, number: int) -> None:
+        try:
+            task = self._restorer.restore_gained(number, self._offsets_config, self._serve_during_restore)
+        except Stopped:
+            self._raise_failure()
+            return
+        self._gained.remove(number)
+        self._continue_with(task)
+        self._announce_if_ready()
+
+    def _serve_during_restore(self) -> bool:
+        """Decide and commit what has arrived, and see a rebalance to its end. False if the restore must stop."""
+        if time.monotonic() < self._restores_until_s:
+            return True
+        until_s = time.monotonic() + _SHARE_S
+        try:
+            while not self._stopping():
+                self._round(must_commit=time.monotonic() > until_s)
+                if self._uncommitted_since is None and self._membership.is_settled:
+                    self._restores_until_s = time.monotonic() + _SHARE_S
+                    return True
+        except Exception as error:  # noqa: BLE001 - the restore must not take it for its own. `_restore_gained` raises it
+            self._failure = error
+        return False
 
     def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         try:
@@ -611,8 +660,9 @@ class Worker:
                 return
             if partitions:
                 self._tell_duty(Duty.SOMETHING)  # now, because a restore may take minutes
-            self._tasks = self._restorer.restore(partitions)
+            self._tasks, kept, self._gained = self._restorer.restore(partitions, self._set_aside)
             assigned = [offset for task in self._tasks.values() for offset in self._offsets(task)]
+            assigned += self._restorer.parking_offsets(self._gained)
             consumer.assign(assigned)
             if assigned:
                 # The current batch may contain records from before and after this assignment.
@@ -620,9 +670,11 @@ class Worker:
             self._group = consumer.consumer_group_metadata()
             self._membership.joined()
             self._fetcher.arrived(self._tasks)
-            self._metrics.arrived(self._tasks.values())
+            self._metrics.arrived(self._tasks.values(), kept)
             if self._watchdogs is not None:
-                self._watchdogs.arrived(self._tasks.values())
+                self._watchdogs.arrived(self._tasks.values(), kept)
+            behind = {number for number in kept if self._tasks[number].is_table_behind}
+            self._table_pace.committed(behind, time.monotonic())
             self._fresh = True
         except Exception as error:  # noqa: BLE001 - raised again by `_after_callbacks`
             self._failure = error
@@ -658,14 +710,21 @@ class Worker:
             self._commit(with_tables=True)
         except TransactionAbortedError as error:
             log.info("aborted while giving up partitions: their next owner decides again", why=str(error))
-            self._tasks, self._doubtful = {}, set()
+            self._set_tasks_aside()
+
+    def _set_tasks_aside(self) -> None:
+        for number, task in self._tasks.items():
+            if number not in self._halts.reasons and self._failure is None:
+                task.undo()
+                self._set_aside[number] = task
+        self._tasks.clear()  # in place, so that the fetch that has run this callback offers them no more records
+        self._doubtful, self._gained = set(), []
 
     def _drop_tasks(self, how: str) -> None:
         log.info("the partitions were given up", how=how, partitions=sorted(self._tasks))
         self._metrics.gone()
-        self._snapshot_restores.stop()
         self._membership.left()
-        self._tasks, self._doubtful = {}, set()
+        self._set_tasks_aside()
         self._halts.forget()
         self._unrewound = set()
         self._table_pace = TablePace()

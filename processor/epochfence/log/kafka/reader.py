@@ -1,7 +1,7 @@
 """Reads committed records. A start, an audit, the clients and a lookup all use this module."""
 
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
@@ -9,7 +9,15 @@ from confluent_kafka import IsolationLevel, KafkaError, Message, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.errors import EpochfenceError, LogError
-from epochfence.log.interface import SNAPSHOT_HEADER, Bounds, CommittedRecord, LogRecord, Rows, with_snapshot
+from epochfence.log.interface import (
+    SNAPSHOT_HEADER,
+    Bounds,
+    CommittedRecord,
+    LogRecord,
+    Rows,
+    further_back,
+    with_snapshot,
+)
 from epochfence.log.kafka.admin_requests import (
     ANSWER_TIMEOUT_S,
     as_person_reads,
@@ -136,6 +144,52 @@ class Stopped(Exception):  # noqa: N818 - a request to stop is not an error
     """The process must stop while it reads."""
 
 
+def high_watermarks(admin: AdminClient, topics: Iterable[str], numbers: list[int]) -> dict[tuple[str, int], int]:
+    """The high watermark of each of these partitions of each topic."""
+    return _offsets(admin, topics, numbers, _LATEST)
+
+
+def _offsets(
+    admin: AdminClient, topics: Iterable[str], numbers: list[int], spec: OffsetSpec
+) -> dict[tuple[str, int], int]:
+    asked = {TopicPartition(topic, number): spec for topic in topics for number in numbers}
+    offsets = list_offsets(f"ask for the offsets of the partitions {numbers}", admin, asked) if asked else {}
+    return {(place.topic, place.partition): offset for place, offset in offsets.items()}
+
+
+def last_records(
+    admin: AdminClient, config: Mapping[str, Any], topic: str, numbers: list[int], stop: Callable[[], bool]
+) -> dict[int, CommittedRecord]:
+    """The newest committed record of each partition that has one. This waits for open transactions.
+
+    One consumer reads all partitions at once. Raises Stopped if `stop` returns True.
+    """
+    earliest = _offsets(admin, [topic], numbers, _EARLIEST)
+    ends = high_watermarks(admin, [topic], numbers)
+    searches = {number: further_back(Bounds(earliest[topic, number], ends[topic, number])) for number in numbers}
+    found: dict[int, CommittedRecord] = {}
+    reader = CommittedReader(config, topic)
+    with closing(reader.consumer):
+        while True:
+            starts = {number: next(search, -1) for number, search in searches.items() if number not in found}
+            unread = {number: start for number, start in starts.items() if start >= 0}
+            if not unread:
+                return found
+            reader.begin(unread)
+            heard_s = time.monotonic()
+            while unread:
+                if stop():
+                    raise Stopped
+                fetched = reader.fetch()
+                found.update({record.partition: record for record in fetched.records})
+                unread.update(fetched.next_offsets)
+                unread = {number: offset for number, offset in unread.items() if offset < ends[topic, number]}
+                if time.monotonic() - heard_s > _SILENCE_S:
+                    heard_s = time.monotonic()
+                    for number in unread:
+                        _explain_silence(reader, topic, number, ends[topic, number])
+
+
 class KafkaHistory:
     """The records of partition `number` on a cluster. `stop` is called now and then; True ends a read with Stopped.
 
@@ -230,7 +284,7 @@ class KafkaHistory:
                     next_offset = _offset_of(messages[-1]) + 1
                 elif time.monotonic() - heard_s > _SILENCE_S:
                     heard_s = time.monotonic()
-                    self._explain_silence(reader, topic, end)
+                    _explain_silence(reader, topic, self._number, end)
                 if next_offset > end:
                     messages = [message for message in messages if _offset_of(message) < end]
                 if messages:
@@ -241,12 +295,13 @@ class KafkaHistory:
             else:
                 reader.consumer.unassign()
 
-    def _explain_silence(self, reader: CommittedReader, topic: str, end: int) -> None:
-        log.warning(
-            "waiting for an open transaction, or for the cluster",
-            topic=topic,
-            partition=self._number,
-            at_offset=reader.consumer.position(topic, self._number),
-            until_offset=end,
-            hint="a transaction is open from at_offset on. The cluster ends it after its timeout",
-        )
+
+def _explain_silence(reader: CommittedReader, topic: str, number: int, end: int) -> None:
+    log.warning(
+        "waiting for an open transaction, or for the cluster",
+        topic=topic,
+        partition=number,
+        at_offset=reader.consumer.position(topic, number),
+        until_offset=end,
+        hint="a transaction is open from at_offset on. The cluster ends it after its timeout",
+    )

@@ -1,0 +1,80 @@
+"""A worker does not load again the partitions that it keeps through a rebalance, unless another one has written."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.logs import builders
+from tests.support.processes.processor_process import RunningProcessor
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import Corner, until
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
+    with Corner(cluster, prefix, tmp_path, transaction_timeout_ms=60_000) as corner:
+        yield corner.apply()
+
+
+def logged(processor: RunningProcessor, event: str) -> list[int]:
+    lines = processor.stderr.read_text().split("\n")[:-1]
+    return [json.loads(line)["partition"] for line in lines if f'"{event}"' in line]
+
+
+def send_calls(corner: Corner, name: str, *partitions: int) -> None:
+    corner.send_all(builders.call(call_id=corner.call_id_in(n, name), occurred_at_ms=2**50) for n in partitions)
+
+
+def test_kept_partitions_are_decided_while_gained_ones_load_also_through_another_rebalance(corner: Corner) -> None:
+    staying, guest = corner.processor(slot="a"), corner.processor(slot="b")
+    send_calls(corner, "first", 0, 1, 2, 3)
+    staying.start()
+    corner.wait_decided(4, staying)
+    guest.start()
+    assert staying.wait_ready(times=2) == [0, 1]
+    assert (logged(staying, "restored"), logged(staying, "kept")) == ([0, 1, 2, 3], [0, 1])
+    guest.wait_ready()
+
+    blocker = corner.transactional("blocker")  # a restore of partition 3 waits for it
+    blocker.begin_transaction()
+    blocker.produce(corner.prefix + "epoch-table", b"aborted", b"aborted", 3)
+    assert blocker.flush(30) == 0
+    assert guest.stop() == 0
+    until(lambda: logged(staying, "restored")[4:] == [2], "it has gained the partitions")
+    send_calls(corner, "second", 0, 1, 2, 3)
+    corner.wait_decided(7, staying)
+
+    first = corner.processor(slot="0")
+    first.start()
+    assert first.wait_ready() == [0, 1]
+    send_calls(corner, "third", 0, 1, 2, 3)
+    corner.wait_decided(10, staying)
+    assert len(staying.readies()) == 2
+    blocker.abort_transaction(30)
+    assert staying.wait_ready(times=3) == [2, 3]
+    corner.wait_decided(12, staying)
+    assert logged(staying, "restored")[4:] == [2, 3]
+    corner.stop_all()
+    corner.check()
+
+
+def test_a_zombie_loads_again_only_the_partition_that_its_heir_has_written_to(corner: Corner) -> None:
+    zombie, heir = corner.processor(slot="a"), corner.processor(slot="b")
+    zombie.start()
+    zombie.wait_ready()
+    zombie.suspend()
+    heir.start()
+    send_calls(corner, "first", 1)
+    corner.wait_decided(1, heir)
+    assert heir.stop() == 0
+    zombie.resume()
+    zombie.wait_ready(times=2)
+    assert (logged(zombie, "restored")[4:], logged(zombie, "kept")) == ([1], [0, 2, 3])
+    send_calls(corner, "second", 0, 1, 2, 3)
+    corner.wait_decided(5, zombie)
+    corner.stop_all()
+    corner.check()
