@@ -39,7 +39,14 @@ def section(words: str, command: Any) -> str:
     names = [f"`{parameter.opts[0]}`" for parameter in own if row(parameter) in shared_rows()]
     rows = [row(parameter) for parameter in own if row(parameter) not in shared_rows()]
     shared = [f"{SHARED}{', '.join(names)}"] if names else []
-    return "\n\n".join([f"### {words}", command.help, *table(rows), *shared, f"```\n{example}\n```"])
+    examples = [f"```\n{example}\n```"] if shows_a_value(example, words) else []
+    return "\n\n".join([f"### {words}", command.help, *table(rows), *shared, *examples])
+
+
+def shows_a_value(example: str, words: str) -> bool:
+    """Whether the example has more than the command and its flags, which the section already lists."""
+    rest = example.removeprefix(f"epochfence {words}").split()
+    return any(not word.startswith("--") for word in rest)
 
 
 @cache
