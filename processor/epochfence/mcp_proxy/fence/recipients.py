@@ -103,8 +103,8 @@ class Recipients:
         if self._unread_notes.get(delivery) is not note:
             return
         left_s = round(ONE_TURN_S - min(caller.idle_s for caller in note.callers), 3)
-        if note.fate is not delivery.fate:
-            del self._unread_notes[delivery]  # its correction is due
+        if note.fate is not delivery.fate or delivery.call_id not in self._deliveries.pending:
+            del self._unread_notes[delivery]  # its correction is due, or nothing is owed
         elif left_s > 0:
             asyncio.get_running_loop().call_later(left_s, self._receive_when_idle, delivery, note)
         else:
