@@ -15,7 +15,7 @@ from uuid import UUID
 
 from epochfence.calls.call_log import Numbered
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, TurnMark
+from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack, ConversationEntry, TurnMark
 
 TurnId: TypeAlias = str | int | UUID
 
@@ -53,6 +53,7 @@ class TurnOrder:
         self._began: dict[str, int] = {}
         self._after: dict[str, str] = {}
         self._requests: list[_Request] = []
+        self._taken_back: dict[str, int] = {}
         self._newest: str | None = None
         self._has_newest_ended = False
         self._has_declared = False
@@ -65,6 +66,8 @@ class TurnOrder:
                 self._add_mark(numbered.number, entry)
             elif entry.agent == agent and isinstance(entry, CallRequested):
                 self._add_request(numbered.number, entry)
+            elif isinstance(entry, CallTakenBack):
+                self._taken_back[entry.call_id] = numbered.number
 
     def _add_mark(self, number: int, mark: TurnMark) -> None:
         is_new = mark.turn not in self._began
@@ -109,7 +112,7 @@ class TurnOrder:
     def requests_after(self, kept: str | None) -> set[int] | None:
         """The numbers of the requests after a turn, or of all turns' for None. None if the log lacks that turn.
 
-        A request is left out if a kept turn has repeated its call afterwards.
+        A request is left out if a kept turn has repeated its call afterwards, or has begun after its undo.
         """
         if not self._began or (kept is not None and kept not in self._began):
             return None
@@ -122,8 +125,9 @@ class TurnOrder:
         needed = set()
         for request in reversed(self._requests):
             began_later = request.turn not in earlier and request.began > self._began[kept]
+            was_undone = request.number < self._taken_back.get(request.call_id, 0) < self._began[kept]
             if request.turn not in later and not began_later:
                 needed.add(request.call_id)
-            elif request.call_id not in needed:
+            elif request.call_id not in needed and not was_undone:
                 numbers.add(request.number)
         return numbers
