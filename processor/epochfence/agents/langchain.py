@@ -365,7 +365,9 @@ def _identity_of(request: ToolCallRequest) -> CallIdentity:
         raise UsageError('give the agent a checkpointer, and its run config={"configurable": {"thread_id": …}}')
     call_id = request.tool_call["id"]
     asked = request.tool_call["name"], request.tool_call["args"]
-    for at, message in reversed(list(enumerate(messages_of(request.state)))):
+    messages = messages_of(request.state)
+    for at in reversed(range(len(messages))):
+        message = messages[at]
         same = [call for call in getattr(message, "tool_calls", ()) if call["id"] == call_id]
         if isinstance(message, AIMessage) and same:
             ordinal = next((number for number, call in enumerate(same) if (call["name"], call["args"]) == asked), 0)

@@ -7,8 +7,10 @@ A middleware cannot call the hooks of another one. So a restored answer takes th
 3. The model's node runs again. It moves the answers that belong in place, adds the note, and asks the model.
 """
 
-from collections.abc import Collection, Mapping, Sequence
-from functools import lru_cache, partial
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cache, lru_cache, partial
+from itertools import islice
 from typing import Any, TypeAlias
 from uuid import uuid4
 from weakref import WeakKeyDictionary
@@ -21,6 +23,7 @@ from epochfence.agents.history.rules import AskedCall, ContentReader, Message, M
 from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
 from epochfence.agents.restoring import BOOKMARK, History, Restored
 from epochfence.agents.scope.call_sites import current_model_call
+from epochfence.compat.agents.text_turns import text_turn_of
 from epochfence.errors import extra
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -46,6 +49,12 @@ _CARRIED = "epochfence_restored"
 call_id as `success` if it has an answer."""
 
 _MOST_AGENTS = 1024
+_SPEAKERS = {
+    "human": MessageKind.USER,
+    "HumanMessageChunk": MessageKind.USER,
+    "ai": MessageKind.MODEL,
+    "AIMessageChunk": MessageKind.MODEL,
+}
 
 _ON_THEIR_WAY: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
 """For each agent between the steps 1 and 3, the calls of its carrier by their tool_call_ids. The graph's state must not
@@ -59,13 +68,14 @@ class ModelNodeRun:
     """One run of the model's node. Give `accept` the additions for `history`, and then use the other methods."""
 
     def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
-        self._stored = convert_to_messages(messages_of(state))
+        self._stored = _converted(messages_of(state))
+        self._settled = _number_settled(self._stored)
         self._config = config
         self._on_their_way = _ON_THEIR_WAY.setdefault(fence, BoundedDict(_MOST_AGENTS))
         self._agent = _agent_of(config)
         self._refused: list[BaseMessage] = []
         """The restored messages that the provider has refused."""
-        self.history = history_of(state, config, tools)
+        self.history = history_of(state, config, tools, self._settled)
         self.found = Restored()
 
     def accept(self, found: Restored) -> None:
@@ -75,7 +85,8 @@ class ModelNodeRun:
         self.found = found.with_lines([note for note in notes if note not in said])
 
     def _at_open_end(self, *kinds: MessageKind) -> list[BaseMessage]:
-        return [message.item for message in history_rules.open_end(_translated(self._stored)) if message.kind in kinds]
+        open_end = history_rules.open_end(_translated(self._stored[self._settled :]))
+        return [message.item for message in open_end if message.kind in kinds]
 
     def _text_message(self, role: str, text: str) -> Any:
         return unstreamed(HumanMessage(text) if role == "user" else AIMessage(text), self._config)
@@ -96,11 +107,14 @@ class ModelNodeRun:
 
     def completed(self, messages: Sequence[Any]) -> list[Any]:
         """Step 3: the messages for the model. `messages` are the stored ones, or a middleware's choice of them."""
-        translated = _translated(convert_to_messages(messages))
+        messages = _converted(messages)
+        is_as_stored = messages[: self._settled + 1] == self._stored[: self._settled + 1]
+        settled = self._settled if is_as_stored else 0
+        translated = _translated(messages[settled:])
         kept = [message for message in translated if not _is_among(message.item, self._refused)]
         bridge = Message(MessageKind.BRIDGE, unstreamed(AIMessage(history_rules.BRIDGE), self._config))
         arranged = history_rules.arranged([*kept, *self._additions(kept)], bridge, self._text_message)
-        return [_item_of(message) for message in arranged]
+        return [*messages[:settled], *map(_item_of, arranged)]
 
     def give_up_restored_calls(self) -> bool:
         """Tell the restored calls by a note, after a provider has refused them. False if there are none."""
@@ -116,17 +130,18 @@ class ModelNodeRun:
         self._on_their_way.pop(self._agent, None)
         if not self._can_be_edited:
             return [message.item for message in self._additions(_translated(self._stored))]
-        old = self._stored
-        new = self.completed(self._stored)
+        whole = self.completed(self._stored)
+        old = self._stored[self._settled :]
+        new = whole[self._settled :]
         if [message.id for message in old] != [message.id for message in new[: len(old)]]:
-            return [unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config), *new]
+            return [unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config), *whole]
         changed = [after for before, after in zip(old, new, strict=False) if after is not before]
         return [*changed, *new[len(old) :]]
 
     @property
     def _can_be_edited(self) -> bool:
         """The reducer `add_messages` gives each message an id. A reducer such as `operator.add` can only append."""
-        return all(message.id for message in self._stored)
+        return all(message.id for message in self._stored[self._settled :])
 
     def _additions(self, messages: list[Translated]) -> list[Translated]:
         """All that a history lacks at step 3, in the order in which it could be appended."""
@@ -213,6 +228,8 @@ def messages_of(state: Any) -> Sequence[Any]:
 def with_repairs(state: Mapping[str, Any], requested: Sequence[BaseMessage]) -> Mapping[str, Any]:
     """The state as `create_agent` will store it. It has answered the calls with broken JSON only in its request."""
     stored = messages_of(state)
+    if stored == requested:
+        return state
     answered = {message.tool_call_id for message in stored if isinstance(message, ToolMessage)}
     answers = [message for message in requested if isinstance(message, ToolMessage)]
     repairs = {answer.tool_call_id: answer for answer in answers if answer.tool_call_id not in answered}
@@ -226,6 +243,31 @@ def with_repairs(state: Mapping[str, Any], requested: Sequence[BaseMessage]) -> 
                 repair.id = repair.id or str(uuid4())
                 messages.append(repair)
     return {**state, "messages": messages}
+
+
+def _converted(messages: Sequence[Any]) -> list[BaseMessage]:
+    if all(issubclass(kind, BaseMessage) for kind in set(map(type, messages))):
+        return list(messages)
+    return convert_to_messages(messages)
+
+
+def _number_settled(messages: Sequence[Any]) -> int:
+    """How many of the oldest messages need no translation, because `finish` has stored them as the model read them.
+
+    These are all before the newest reply with a bookmark, unless the program has broken their order since.
+    """
+    marked = (at for at in reversed(range(len(messages))) if messages[at].response_metadata.get(BOOKMARK))
+    settled = next(marked, 0)
+    waiting: list[str] = []
+    for message in messages[:settled]:
+        kind = message.type
+        if kind == "tool" and message.tool_call_id in waiting:
+            waiting.remove(message.tool_call_id)
+        elif waiting or not message.id or kind not in ("ai", "human", "system"):
+            return 0
+        elif kind == "ai" and (message.tool_calls or message.invalid_tool_calls):
+            waiting = [call["id"] for call in message.tool_calls + message.invalid_tool_calls]
+    return 0 if waiting else settled
 
 
 def _translated(messages: Sequence[BaseMessage]) -> list[Translated]:
@@ -303,15 +345,16 @@ def _item_of(message: Translated) -> Any:
 # ---- the history ----------------------------------------------------------------------------------------------------
 
 
-def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None = None) -> History:
+def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None = None, settled: int = 0) -> History:
     """The bookmark is in the state, and on the model's message. A subgraph or a client may keep only the messages."""
-    stored = convert_to_messages(messages_of(state))
-    translated = _translated(stored)
+    stored = _converted(messages_of(state))
+    bookmark = state.get(BOOKMARK) if isinstance(state, Mapping) else None
+    if settled and bookmark not in (None, stored[settled].response_metadata[BOOKMARK]):
+        settled = 0
+    older: list[Any] = stored[:settled]
+    translated = _translated(stored[settled:])
     messages = [message.item for message in translated]
     marks = [(at, mark) for at, message in enumerate(messages) if (mark := message.response_metadata.get(BOOKMARK))]
-    bookmark = None
-    if isinstance(state, Mapping):
-        bookmark = state.get(BOOKMARK)
     if marks and not bookmark:
         bookmark = marks[-1][1]
     marked = max((at for at, mark in marks if mark == bookmark), default=None)
@@ -325,10 +368,12 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
         if isinstance(message, ToolMessage) and not history_rules.is_stand_in(message.text):
             answered.append((message.tool_call_id, message.name or names.get(message.tool_call_id, "")))
 
-    said = [_text_of(message) for message in messages if isinstance(message, HumanMessage | ToolMessage)]
+    said = [_text_of(message) for message in older if message.type in ("human", "tool")]
+    said += [_text_of(message) for message in messages if isinstance(message, HumanMessage | ToolMessage)]
     ids = {call["id"] or "" for message in messages if isinstance(message, AIMessage) for call in message.tool_calls}
+    ids.update(message.tool_call_id for message in older if message.type == "tool")
     unanswered = history_rules.unanswered(translated)
-    successes = _restored_successes(stored, {tool_call_id for tool_call_id, _ in answered})
+    successes = _restored_successes(stored[settled:], {tool_call_id for tool_call_id, _ in answered})
     return History(
         thread_of(config),
         bookmark,
@@ -338,7 +383,7 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
         tools,
         unanswered,
         successes=successes,
-        turn=_turn_of(translated, config),
+        turn=turn_in(stored, config),
         inserts_earlier_calls=True,
         messages=() if is_only_in_state else translated[marked:],
         answers_to=partial(_answers_to, since),
@@ -346,19 +391,30 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
 
 
 def turn_in(state: Any, config: RunnableConfig) -> Turn | None:
-    """The newest turn of a graph's state."""
+    """The newest turn of a graph's state. A middleware's summary has the role of the user, but its id names no turn."""
     try:
-        translated = _translated(convert_to_messages(messages_of(state)))
+        messages = _converted(messages_of(state))
     except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
-        translated = []
-    return _turn_of(translated, config)
-
-
-def _turn_of(translated: Sequence[Translated], config: RunnableConfig) -> Turn | None:
-    """A middleware's summary has the role of the user, but begins no turn."""
-    request = next((message.item for message in reversed(translated) if message.kind is MessageKind.USER), None)
+        messages = []
+    newest = list(islice(_exchanges_newest_first(messages), 2))
+    request = next((message.item for message in newest if message.kind is MessageKind.USER), None)
     own_id = None if request is None or "lc_source" in request.additional_kwargs else request.id
-    return turn_of_messages(translated, _CONTENT, TurnIds.of_run(config.get("configurable"), own_id))
+    turn = turn_of_messages(newest[::-1], _CONTENT, TurnIds.of_run(config.get("configurable"), own_id))
+    if turn is None:
+        return None
+    return replace(turn, texts=cache(lambda: text_turn_of([*_exchanges_newest_first(messages)][::-1], _CONTENT)))
+
+
+def _exchanges_newest_first(messages: Sequence[BaseMessage]) -> Iterator[Translated]:
+    """The user's messages, and the model's last reply to each."""
+    has_reply = False
+    for message in reversed(messages):
+        kind = _SPEAKERS.get(message.type)
+        if kind is None or (kind is MessageKind.MODEL and (has_reply or _CARRIED in message.response_metadata)):
+            continue
+        if not isinstance(message.content, str) or history_rules.kind_of_text(kind, message.content) is kind:
+            has_reply = kind is MessageKind.MODEL
+            yield Message(kind, message)
 
 
 def _text_of(message: BaseMessage) -> str:

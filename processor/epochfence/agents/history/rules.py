@@ -77,7 +77,7 @@ class AskedCall(NamedTuple):
     arguments: Mapping[str, Any]
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Message(Generic[Item]):
     """A framework's `item`, as the rules see it."""
 
