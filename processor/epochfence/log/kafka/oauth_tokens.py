@@ -1,8 +1,14 @@
-"""Gets tokens for SASL OAUTHBEARER from the function that the setting `token_provider` names."""
+"""Gets tokens for SASL OAUTHBEARER from the function that the setting `token_provider` names.
 
+All Kafka clients of a process share one token. While it is valid, no client fails because of the token service.
+"""
+
+import os
 import re
+import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from pkgutil import resolve_name
 from typing import Any
@@ -10,9 +16,18 @@ from typing import Any
 import confluent_kafka
 
 from epochfence.errors import AccessError, ClusterError, UsageError
+from epochfence.logger import Log
+
+log = Log()
 
 _IS_IN_MS = 1e11
 """A larger time is in ms, as Amazon's signer gives it. In seconds it would be in the year 5138."""
+_FRESH_AT_MOST_S = 300.0
+"""A token may be revoked before it expires, so new clients do not get an old one while the service answers."""
+_RENEWAL_WAIT_S = 1.0
+_RETRY_S = 5.0
+_MARGIN_S = 1.0
+"""librdkafka refuses a token that expires on its way there."""
 
 
 class TokenProvider:
@@ -33,8 +48,8 @@ class TokenProvider:
         if not callable(self._function):
             raise UsageError(f"token_provider: {name} is not a function")
 
-    def __call__(self, config: str | None = None) -> tuple[str, float]:
-        """The `oauth_cb` of confluent_kafka. No error has the token in its text.
+    def __call__(self) -> tuple[str, float]:
+        """A token, and its expiry in seconds. No error has the token in its text.
 
         Raises ClusterError if the function raises, because its service may answer later, and a restarted worker must
         not end the processor for that. Raises AccessError if it returns something else.
@@ -56,12 +71,68 @@ class TokenProvider:
         )
 
 
+class TokenCache:
+    """Shares a provider's token between threads.
+
+    It renews the token on demand after half of its life. That is before librdkafka asks again, at 80 percent.
+    """
+
+    def __init__(self, provider: Callable[[], tuple[str, float]]) -> None:
+        self._provider = provider
+        self._token = ("", 0.0)
+        self._renew_at_s = 0.0
+        self._forget_threads()
+        os.register_at_fork(after_in_child=self._forget_threads)
+
+    def _forget_threads(self) -> None:
+        self._lock = threading.Lock()
+        self._renewal: threading.Thread | None = None
+
+    def __call__(self, config: str | None = None) -> tuple[str, float]:
+        """The `oauth_cb` of confluent_kafka. Raises the provider's errors only if there is no valid token."""
+        # A request that hangs for ever must not keep all later clients from asking.
+        has_lock = self._lock.acquire(timeout=_RETRY_S)
+        try:
+            if self._is_valid() and time.time() >= self._renew_at_s:
+                self._renew_in_background()
+            if not self._is_valid():
+                self._fetch()
+            return self._token
+        finally:
+            if has_lock:
+                self._lock.release()
+
+    def _is_valid(self) -> bool:
+        return time.time() + _MARGIN_S < self._token[1]
+
+    def _fetch(self) -> None:
+        self._token = self._provider()
+        now_s = time.time()
+        self._renew_at_s = now_s + min((self._token[1] - now_s) / 2, _FRESH_AT_MOST_S)
+
+    def _renew_in_background(self) -> None:
+        """Wait only briefly for the new token, because a service that is down may hang."""
+        if self._renewal is not None and self._renewal.is_alive():
+            return
+        self._renewal = threading.Thread(target=self._renew, name="epochfence-token", daemon=True)
+        with suppress(RuntimeError):  # Python starts no thread while it exits
+            self._renewal.start()
+            self._renewal.join(_RENEWAL_WAIT_S)
+
+    def _renew(self) -> None:
+        try:
+            self._fetch()
+        except (AccessError, ClusterError) as error:
+            self._renew_at_s = time.time() + _RETRY_S
+            log.warning("the token was not renewed", why=str(error), valid_for_s=round(self._token[1] - time.time()))
+
+
 @cache
-def token_provider(name: str) -> TokenProvider:
+def token_provider(name: str) -> TokenCache:
     """The provider of this name. Its first token is fetched here, because librdkafka would hide the error."""
     if tuple(map(int, re.findall(r"\d+", str(confluent_kafka.__version__))[:2])) < (2, 13):
         # Older releases ask for a token only during a poll, and admin clients and idle clients never poll.
         raise UsageError("token_provider needs a newer Kafka client: pip install 'confluent-kafka>=2.13'")
-    provider = TokenProvider(name)
+    provider = TokenCache(TokenProvider(name))
     provider()
     return provider
