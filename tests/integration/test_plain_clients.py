@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 
 import pytest
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 from epochfence.agents import Fence, NotDone, fenced, this_call
 from epochfence.calls import PersonNeeded
@@ -190,3 +190,46 @@ def test_a_commit_after_the_group_has_moved_on_is_no_error(log):
         assert decisions.poll(60)
         assert SealedConsumer(second, log.settings).poll(60)
         assert decisions.commit() is False
+
+
+def test_an_idle_group_passes_markers_and_aborted_records_but_no_unsealed_decision(cluster, prefix, tmp_path):
+    archive = MemoryArchive()
+    for number in range(3):
+        archive.say(builders.call(call_id=f"{number}a"), builders.call(call_id=f"{number}b"))
+    values = [record.value for record in archive.topics[DECISIONS]]
+    corner = Corner(cluster, prefix, tmp_path)
+    place = TopicPartition(prefix + "decisions", 0)
+    create_topic(corner.admin, place.topic)
+    producer = Producer({"bootstrap.servers": cluster.bootstrap_servers, "transactional.id": prefix})
+    producer.init_transactions(60)
+    settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
+
+    def write(part, end=producer.commit_transaction):
+        producer.begin_transaction()
+        for value in part:
+            producer.produce(place.topic, value)
+        assert producer.flush(30) == 0
+        end(30)
+
+    def committed_after_reading_to(end):
+        until(lambda: decisions.poll(0.1) == [] and consumer.position([place])[0].offset == end, "all is read", 60)
+        assert decisions.commit()
+        return consumer.committed([place], 30)[0].offset
+
+    write(values[:2])
+    with closing(Consumer(consumer_config(prefix, settings))) as consumer:
+        decisions = SealedConsumer(consumer, settings)
+        assert len(decisions.poll(60)) == 2
+        assert decisions.commit()
+    with closing(Consumer(consumer_config(prefix, settings))) as consumer:
+        decisions = SealedConsumer(consumer, settings)
+        assert committed_after_reading_to(3) == 3, "a restart that finds only a marker"
+        write(values[2:4])
+        assert len(decisions.poll(60)) == 2
+        write(values[4:], producer.abort_transaction)
+        assert committed_after_reading_to(9) == 9
+        write(values[4:5])
+        assert committed_after_reading_to(11) == 9
+        write(values[5:])
+        assert [committed.decision.call_id for committed in decisions.poll(60)] == ["2a", "2b"]
+        assert committed_after_reading_to(13) == 13

@@ -21,7 +21,7 @@ from epochfence.log.interface import CommittedRecord, look_back_from
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import plain_consumer_config, sender_config
-from epochfence.log.kafka.reader import committed_record
+from epochfence.log.kafka.reader import Fetched, committed_record
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_facts import read_topic_facts
 from epochfence.log.sealed_records import SealedRecords
@@ -190,7 +190,9 @@ class SealedConsumer:
         self._seals: dict[int, SealedRecords] = {}
         self._next_offsets: dict[int, int] = {}
         self._first_offsets: dict[int, int] = {}
-        consumer.subscribe([self._topic], on_assign=self._forget, on_revoke=self._forget)
+        self._in_step: set[int] = set()
+        """The partitions in which every record before the consumer's position has reached the seal."""
+        consumer.subscribe([self._topic], on_assign=self._assigned, on_revoke=self._forget)
 
     def poll(self, timeout: float = 1.0) -> list[CommittedDecision]:
         """The next decisions of one partition, in order, or an empty list after `timeout` seconds. -1 waits for ever.
@@ -198,11 +200,20 @@ class SealedConsumer:
         Raises KafkaException for an error of the consumer, LogError if decisions are missing or unreadable, and
         ClusterError if a schema cannot be looked up. No error skips a decision: the next call reads it again.
         """
+        try:
+            return self._poll(timeout)
+        except BaseException:
+            self._in_step.clear()  # an interrupt may have dropped a message
+            raise
+
+    def _poll(self, timeout: float) -> list[CommittedDecision]:
         deadline_s = time.monotonic() + timeout
+        self._pass_markers()  # a busy partition must not keep the lag of the idle ones
         while True:
             left_s = -1 if timeout < 0 else max(0.0, deadline_s - time.monotonic())
             message = self._consumer.poll(left_s)
             if message is None:
+                self._pass_markers()
                 return []
             decisions = self._take(message)
             if decisions or left_s == 0:
@@ -227,8 +238,25 @@ class SealedConsumer:
             return False
         return True
 
+    def _pass_markers(self) -> None:
+        """Move the offsets past commit markers and aborted records, which the consumer skips and a monitor counts."""
+        for place in self._consumer.position([TopicPartition(self._topic, number) for number in self._in_step]):
+            number = place.partition
+            if place.offset <= self._next_offsets.get(number, 0):
+                continue
+            if number in self._seals:
+                self._next_offsets |= self._seals[number].of(Fetched([], {number: place.offset}, set())).next_offsets
+            else:
+                self._find_start(number, place.offset)  # the consumer may also have skipped archived decisions
+                self._next_offsets[number] = place.offset
+
+    def _assigned(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        self._forget(consumer, partitions)
+        self._in_step.update(place.partition for place in partitions)
+
     def _forget(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         for place in partitions:
+            self._in_step.discard(place.partition)
             self._seals.pop(place.partition, None)
             self._next_offsets.pop(place.partition, None)
             self._first_offsets.pop(place.partition, None)
@@ -254,26 +282,33 @@ class SealedConsumer:
         if number not in self._seals:
             begin = self._begin_partition(number)
             if begin < record.offset:
+                self._in_step.discard(number)
                 self._consumer.seek(TopicPartition(self._topic, number, begin))
                 return []
         sealed = [decision_of(self._topic, each, self._decoder) for each in self._seals[number].take(record)]
+        self._in_step.add(number)
         if sealed:
             self._next_offsets[number] = record.offset + 1
         return [committed for committed in sealed if not is_about_ledger(committed.decision)]
 
     def _begin_partition(self, number: int) -> int:
         """Returns the offset to read from. The seal must see the checkpoint before the first wanted decision."""
+        start, earliest = self._find_start(number, self._first_offsets[number])
+        self._seals[number] = SealedRecords(self._topic, self._decoder, {number: start})
+        return look_back_from(max(start, earliest), earliest)
+
+    def _find_start(self, number: int, first_offset: int) -> tuple[int, int]:
+        """The group's next offset, and the partition's earliest. Raises LogError if the next one is gone."""
         place = TopicPartition(self._topic, number)
         start = self._next_offsets.get(number)
         if start is None:
             start = self._consumer.committed([place], ANSWER_TIMEOUT_S)[0].offset
         if start < 0:
-            start = self._first_offsets[number]
+            start = first_offset
         earliest, end = self._consumer.get_watermark_offsets(place, ANSWER_TIMEOUT_S)
         if not earliest - 1 <= start <= end:  # the offset after a checkpoint is only a commit marker
             raise LogError(
                 f"{self._topic}[{number}]@{start}, the group's next decision, is gone: it was archived, or this is "
                 "another log. Reset the group's offsets, and rebuild what it has derived"
             )
-        self._seals[number] = SealedRecords(self._topic, self._decoder, {number: start})
-        return look_back_from(max(start, earliest), earliest)
+        return start, earliest
