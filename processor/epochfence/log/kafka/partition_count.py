@@ -86,6 +86,18 @@ class PinnedCount:
                 return count
         raise LogError(f"{topic}: the record {key} must have the log's partition count, and is damaged: delete it")
 
+    def lacks_commit_markers(self) -> bool:
+        """Whether each partition of `decisions` ends with a record. A processor leaves a transaction's marker there."""
+        deadline_s = time.monotonic() + _READ_TIMEOUT_S
+        try:
+            for number, end in self._stable_ends.items():
+                history = KafkaHistory(number, self._admin, self._reader_config, lambda: time.monotonic() > deadline_s)
+                if not list(history.read(self._decisions.name, end - 1, end)):
+                    return False
+        except Stopped:
+            raise no_answer(f"read {self._decisions.name}", "its end did not come in time") from None
+        return True
+
     def _find_checkpoint(self) -> Checkpoint | None:
         deadline_s = time.monotonic() + _READ_TIMEOUT_S
         try:

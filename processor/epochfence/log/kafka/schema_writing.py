@@ -16,7 +16,7 @@ from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_read
 from epochfence.log.kafka.options import open_client
 from epochfence.log.kafka.partition_count import PinnedCount, pin_record
 from epochfence.log.kafka.schemas import read_schemas
-from epochfence.log.kafka.topic_facts import descriptions_of
+from epochfence.log.kafka.topic_facts import descriptions_of, require_topic_id
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, SCHEMAS, topic_name
 from epochfence.wire.data_files import earlier_schema_names, schema_names, schema_text
 from epochfence.wire.fingerprint import is_under_its_key, schema_key
@@ -48,7 +48,10 @@ def write_schemas(producer_config: Mapping[str, Any], topic: str, schemas: Mappi
 def pin_partition_count(
     admin: AdminClient, producer_config: Mapping[str, Any], reader_config: Mapping[str, Any], prefix: str
 ) -> None:
-    """Write the log's pin (partition_count.py), if it is missing and this user knows the count and may write it."""
+    """Write the log's pin (partition_count.py), if it is missing and this user knows the count and may write it.
+
+    Raises UsageError for a new log on a cluster without topic ids.
+    """
     topic = topic_name(prefix, SCHEMAS)
     described = descriptions_of(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
     decisions = described[CALL_TOPICS.index(DECISIONS)]
@@ -56,6 +59,7 @@ def pin_partition_count(
     if pinned.checkpoint is not None:
         count = pinned.checkpoint.partition_count
     elif pinned.is_new_log:
+        require_topic_id(decisions)
         count = min(len(each.partitions) for each in described)
     else:
         return

@@ -1,4 +1,8 @@
-"""Reads the ids of the topics and the partition count of the log, which the processor needs before it decides."""
+"""Reads the ids of the topics and the partition count of the log, which the processor needs before it decides.
+
+A new log needs topic ids. A log that an earlier release began without them keeps `NO_TOPIC_ID` when its cluster gains
+them, because its checkpoints, journals and views are stored under that id.
+"""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -18,9 +22,10 @@ from epochfence.log.kafka.partition_count import PinnedCount
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.topics import CALL_TOPICS, topic_name
-from epochfence.protocol.decisions import Checkpoint
 from epochfence.settings import Settings
 
+NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
+"""The zero UUID, which librdkafka reports if the cluster gives no id."""
 _KNOWN_WITHIN_S = 1.0
 """How long a broker that has just started may not know the topics. A user waits for the error."""
 _ASK_AGAIN_S = 0.25
@@ -94,8 +99,14 @@ def topic_facts(
     described = descriptions_of(admin, names, known_within_s, stopping)
     ids = [str(topic.topic_id) for topic in described]
     pinned = PinnedCount(admin, reader, described[4])
-    if refuse_copy and pinned.checkpoint is not None:
-        _refuse_copied_decisions(pinned.checkpoint, names[4], ids[4])
+    if pinned.is_new_log:
+        require_topic_id(described[4])
+    if pinned.checkpoint is not None:
+        written_to = pinned.checkpoint.topic_ids(names[4])[names[4]]
+        if refuse_copy:
+            _refuse_copied_decisions(described[4], written_to, pinned)
+        if written_to == NO_TOPIC_ID:
+            ids = [NO_TOPIC_ID] * len(ids)
     count = pinned.count(len(topic.partitions) for topic in described)
     too_small = [f"{topic.name} has {len(topic.partitions)}" for topic in described if len(topic.partitions) < count]
     if too_small:
@@ -119,10 +130,26 @@ def read_topic_facts(settings: Settings, bootstrap: str) -> TopicFacts:
         close_admin(admin)
 
 
-def _refuse_copied_decisions(checkpoint: Checkpoint, topic: str, topic_id: str) -> None:
-    written_to = checkpoint.topic_ids(topic)[topic]
-    if written_to != topic_id:
-        raise LogError(
-            f"{topic} has the id {topic_id}, but its decisions were written to the topic {written_to}: it is a copy, "
-            "such as MirrorMaker makes. Restore a log with `epochfence audit export` and `epochfence import`"
+def require_topic_id(topic: TopicDescription) -> None:
+    """Raise UsageError if the cluster gives the topic no id."""
+    if str(topic.topic_id) == NO_TOPIC_ID:
+        raise UsageError(
+            f"the cluster gives {topic.name} no topic id, so a topic that was recreated or copied would go unnoticed: "
+            "use a cluster with topic ids (KIP-516), such as Kafka 2.8 or newer"
         )
+
+
+def _refuse_copied_decisions(decisions: TopicDescription, written_to: str, pinned: PinnedCount) -> None:
+    if written_to == str(decisions.topic_id):
+        return
+    require_topic_id(decisions)
+    if written_to != NO_TOPIC_ID:
+        finding = f"were written to the topic {written_to}: it is a copy"
+    elif pinned.lacks_commit_markers():
+        finding = "were written to a topic without an id, and lack their commit markers: it looks like a copy"
+    else:
+        return
+    raise LogError(
+        f"{decisions.name} has the id {decisions.topic_id}, but its decisions {finding}, such as MirrorMaker makes. "
+        "Restore a log with `epochfence audit export` and `epochfence import`"
+    )

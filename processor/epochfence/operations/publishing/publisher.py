@@ -40,7 +40,7 @@ from epochfence.log.kafka.producer import Delivered, EventProducer
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_facts import describe_topics, smallest_message_limit, topic_facts
+from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, describe_topics, smallest_message_limit, topic_facts
 from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import provide_outcomes
 from epochfence.log.sealed_records import SealedRecords
@@ -174,11 +174,10 @@ class _Publisher:
         source = self._archive.facts.decisions_topic_id
         name = f"{settings.topic_prefix}{hashlib.sha256(source.encode()).hexdigest()[:12]}.db"
         path = options.state or options.state_folder / name
-        store = OutcomeStore(
-            path, f"{source} {described.topic_id}", keeps_answers=options.with_answers, schema_id=schema_id
-        )
+        target = NO_TOPIC_ID if source == NO_TOPIC_ID else str(described.topic_id)
+        store = OutcomeStore(path, f"{source} {target}", keeps_answers=options.with_answers, schema_id=schema_id)
         self._store = stack.enter_context(store)
-        self._partition_count = store.pin_partition_count(str(described.topic_id), len(described.partitions))
+        self._partition_count = store.pin_partition_count(target, len(described.partitions))
         log.info("publishing", topic=self._topic, state=str(path))
 
     def _registered(self) -> int:
