@@ -12,6 +12,7 @@ from epochfence.engine.process.supervisor import StopFlag
 from epochfence.log.choice import find_cluster
 from epochfence.logger import configure_logs
 from epochfence.operations.publishing import publisher
+from epochfence.operations.publishing.status import DEFAULT_ADDRESS
 from epochfence.settings import load_settings
 
 
@@ -45,6 +46,13 @@ def publish(
         ),
     ] = None,
     once: Annotated[bool, typer.Option("--once", help="Exit after catching up with the log.")] = False,
+    metrics_address: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help=f"Address of /metrics, /ready and /live. Empty: off. Default: {DEFAULT_ADDRESS}, but off with --once.",
+        ),
+    ] = None,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
@@ -54,8 +62,20 @@ def publish(
     resumes after a crash. The topic is created if missing.
     """
     configure_logs()
-    settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
+    settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix, metrics_address=metrics_address)
+    # Without the option, the setting names the port of a processor, which may share the file and the machine.
+    if metrics_address is not None:
+        metrics_address = settings.metrics_address
+    elif once or not settings.metrics_address:
+        metrics_address = ""
     folder = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "epochfence" / "publish"
-    options = publisher.PublisherOptions(record_format is RecordFormat.AVRO, answers, state, folder, follow=not once)
+    options = publisher.PublisherOptions(
+        is_avro=record_format is RecordFormat.AVRO,
+        with_answers=answers,
+        state=state,
+        state_folder=folder,
+        follow=not once,
+        metrics_address=metrics_address,
+    )
     written = publisher.publish(settings, find_cluster(settings), options, StopFlag())
     typer.echo(f"published {written:,} record{'' if written == 1 else 's'}")

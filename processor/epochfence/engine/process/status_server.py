@@ -4,17 +4,17 @@ import json
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, Protocol
 
 from confluent_kafka import IsolationLevel, KafkaException, TopicPartition
-from confluent_kafka.admin import OffsetSpec
+from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.engine.process.health import Health, HealthStatus
-from epochfence.engine.process.metrics import Metrics
+from epochfence.engine.process.metrics import Metrics, Place
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import admin_config
@@ -37,6 +37,16 @@ Exposition = Callable[[str], tuple[bytes, str]]
 """(value of the Accept header) -> the metrics, and their content type."""
 
 
+class Probes(Protocol):
+    """The health of a worker or of the publisher."""
+
+    def live(self) -> HealthStatus:
+        """The answer of `/live`."""
+
+    def ready(self) -> HealthStatus:
+        """The answer of `/ready`."""
+
+
 class StatusServer(ThreadingHTTPServer):
     """Binds its port when it is created. `start` lets it answer, `close` ends it. Raises OSError if the port is in
     use."""
@@ -45,7 +55,7 @@ class StatusServer(ThreadingHTTPServer):
     allow_reuse_address = True  # a restart must not wait for old connections
     request_queue_size = MAX_CONNECTIONS
 
-    def __init__(self, host: str, port: int, health: Health, exposition: Exposition) -> None:
+    def __init__(self, host: str, port: int, health: Probes, exposition: Exposition) -> None:
         self.health = health
         self.exposition = exposition
         self._connections: dict[socket.socket, float] = {}
@@ -145,7 +155,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 log = Log()
 
-_ASK_EVERY_S = 2.0
+ASK_EVERY_S = 2.0
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
@@ -203,11 +213,17 @@ def _ask_for_ends(settings: Settings, bootstrap: str, metrics: Metrics, over: th
     The consumer only knows high watermarks. They also count records in open transactions of others.
     """
     admin = lasting_admin(admin_config(settings, bootstrap))
-    while not over.wait(_ASK_EVERY_S):
-        asked = {TopicPartition(topic, number): _LATEST for topic, number in metrics.inputs}
-        if not asked:
+    while not over.wait(ASK_EVERY_S):
+        inputs = metrics.inputs
+        if not inputs:
             continue
         # Without an answer there is no lag to report, and the worker logs the outage.
         with suppress(EpochfenceError, KafkaException):
-            ends = list_offsets("ask for lag", admin, asked, IsolationLevel.READ_COMMITTED)
-            metrics.stable({(place.topic, place.partition): offset for place, offset in ends.items()})
+            metrics.stable(stable_offsets(admin, inputs))
+
+
+def stable_offsets(admin: AdminClient, places: Iterable[Place]) -> dict[Place, int]:
+    """The last stable offset of each partition. Raises the errors of `list_offsets`."""
+    asked = {TopicPartition(topic, number): _LATEST for topic, number in places}
+    ends = list_offsets("ask for lag", admin, asked, IsolationLevel.READ_COMMITTED)
+    return {(place.topic, place.partition): offset for place, offset in ends.items()}

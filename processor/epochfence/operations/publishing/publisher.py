@@ -46,6 +46,7 @@ from epochfence.log.kafka.topic_setup import provide_outcomes
 from epochfence.log.sealed_records import SealedRecords
 from epochfence.logger import Log
 from epochfence.operations.publishing.records import OutcomeRecords
+from epochfence.operations.publishing.status import PublisherStatus, serving
 from epochfence.operations.publishing.store import OutcomeStore
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
@@ -77,6 +78,8 @@ class PublisherOptions(NamedTuple):
     """The store's file. None: a file in `state_folder` whose name follows from the topics."""
     state_folder: Path = Path()
     follow: bool = True
+    metrics_address: str | None = ""
+    """Empty: off. None: the default address, if it is free."""
 
 
 def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]) -> int:
@@ -87,8 +90,10 @@ def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopp
     """
     if options.is_avro and settings.schema_registry_url is None:
         raise UsageError("--format avro needs the setting schema_registry_url")
-    with ExitStack() as stack:
-        publisher = _Publisher(settings, bootstrap, options, stopping, stack)
+    status = PublisherStatus()
+    stopping = status.with_heartbeat(stopping)
+    with ExitStack() as stack, serving(status, settings, bootstrap, options.metrics_address):
+        publisher = _Publisher(settings, bootstrap, options, stopping, stack, status=status)
         with suppress(Stopped):
             while not stopping():
                 try:
@@ -98,8 +103,9 @@ def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopp
                     if not options.follow:
                         raise
                     log.warning("waiting for the cluster", why=str(error))
+                    status.note_failure(str(error))
                     time.sleep(_TRY_AGAIN_S)
-        return publisher.written
+        return status.written
 
 
 class _EventHistory:
@@ -154,12 +160,14 @@ class _Publisher:
         options: PublisherOptions,
         stopping: Callable[[], bool],
         stack: ExitStack,
+        *,
+        status: PublisherStatus,
     ) -> None:
         self._settings = settings
         self._bootstrap = bootstrap
         self._follow = options.follow
         self._stopping = stopping
-        self.written = 0
+        self._status = status
         admin = open_admin(settings, bootstrap)
         stack.callback(close_admin, admin)
         missing = missing_rights(admin, "publisher", settings.topic_prefix, (TOPIC,))
@@ -203,6 +211,8 @@ class _Publisher:
                 what_to_do="`epochfence audit` reads the archive's folder too",
             )
         behind = {number for number, at in positions.items() if at < bounds[number].high_watermark}
+        self._status.note_start(topic, positions)
+        read_to: dict[int, int] = {}
         sealed = SealedRecords(topic, decoder, positions)
         reader = CommittedReader(reader_config(self._settings, self._bootstrap), topic)
         with closing(reader.consumer), closing(EventProducer(sender_config(self._settings, self._bootstrap))) as out:
@@ -211,9 +221,11 @@ class _Publisher:
                 batch = sealed.of(reader.fetch())
                 if batch.next_offsets:
                     self._store.take(list(self._with_events(batch.records, decoder)), batch.next_offsets)
+                read_to |= batch.read_to
                 behind -= {number for number, at in batch.read_to.items() if at >= bounds[number].high_watermark}
                 if not behind:
                     self._write_due(out)
+                    self._status.note_published(read_to)
                     if not self._follow:
                         return
 
@@ -239,7 +251,7 @@ class _Publisher:
             if errors:
                 raise self._error(errors[0])
             self._store.published(due)
-            self.written += len(values)
+            self._status.written += len(values)
 
     def _produce(self, producer: EventProducer, key: bytes, value: bytes, delivered: Delivered) -> None:
         while True:

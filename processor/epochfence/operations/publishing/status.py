@@ -1,0 +1,177 @@
+"""The publisher's metrics and probes.
+
+Lag counts a decision until the cluster has acknowledged its outcome. A thread of its own asks for the end of
+`decisions`, so the lag also grows while the publisher is stuck.
+"""
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from time import monotonic as now_s
+
+from confluent_kafka import KafkaException
+from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.registry import Collector
+
+from epochfence.engine.process.health import HealthStatus
+from epochfence.engine.process.metrics import LAG_IS_OLD_S
+from epochfence.engine.process.status_server import ASK_EVERY_S, StatusServer, address, stable_offsets
+from epochfence.errors import EpochfenceError, UsageError
+from epochfence.log.kafka.options import admin_config
+from epochfence.log.kafka.reconnect import close_admin, lasting_admin
+from epochfence.logger import Log
+from epochfence.settings import Settings
+
+log = Log()
+
+DEFAULT_ADDRESS = "127.0.0.1:9463"
+"""Below the processor's port, because its workers count upwards."""
+_STUCK_AFTER_S = 300.0
+
+
+class PublisherStatus(Collector):
+    """The publisher's thread reports, and any thread may read. Offsets are those of `decisions`, by partition."""
+
+    def __init__(self) -> None:
+        self.written = 0
+        self.places: list[tuple[str, int]] = []
+        self._lock = threading.Lock()
+        self._waiting_for: str | None = "it has not caught up with the log yet"
+        self._looped_at_s = now_s()
+        self._published: dict[int, int] = {}
+        self._ends: Mapping[int, int] = {}
+        self._ends_at_s = now_s()
+        self._goal: tuple[Mapping[int, int], float] = ({}, now_s())
+        """The ends at an earlier moment. Under steady traffic, the publisher is never at the present ones."""
+        self._complete_at_s = now_s()
+        """All decisions from before this moment are published."""
+        self._registry = CollectorRegistry()
+        self._registry.register(self)
+        ProcessCollector(registry=self._registry)
+
+    def with_heartbeat(self, stopping: Callable[[], bool]) -> Callable[[], bool]:
+        """Wrap `stopping`. Each loop of the publisher calls it, so each call is a sign of life."""
+
+        def asked() -> bool:
+            self._looped_at_s = now_s()
+            return stopping()
+
+        return asked
+
+    def note_start(self, topic: str, positions: Mapping[int, int]) -> None:
+        """The reading begins here. After an error it may begin past decisions whose outcomes are still due."""
+        with self._lock:
+            self.places = [(topic, number) for number in positions]
+            self._published = {**positions, **self._published}
+
+    def note_published(self, offsets: Mapping[int, int]) -> None:
+        """No outcome of a decision before these offsets is due."""
+        with self._lock:
+            self._waiting_for = None
+            for number, offset in offsets.items():
+                self._published[number] = max(offset, self._published[number])
+
+    def note_failure(self, why: str) -> None:
+        """The publisher waits for the cluster."""
+        with self._lock:
+            self._waiting_for = why
+
+    def note_ends(self, ends: Mapping[int, int]) -> None:
+        """Take the present last stable offsets."""
+        with self._lock:
+            self._ends = ends
+            self._ends_at_s = now_s()
+            if self._has_published(ends):
+                self._goal = ends, self._ends_at_s
+            if self._has_published(self._goal[0]):
+                self._complete_at_s = self._goal[1]
+                self._goal = ends, self._ends_at_s
+
+    def _has_published(self, ends: Mapping[int, int]) -> bool:
+        return self._waiting_for is None and all(self._published[number] >= end for number, end in ends.items())
+
+    def _is_cluster_silent(self) -> bool:
+        return now_s() - self._ends_at_s > LAG_IS_OLD_S
+
+    def live(self) -> HealthStatus:
+        """Whether its loop runs. It stays live in an outage of the cluster, which a restart would not end."""
+        if now_s() - self._looped_at_s > _STUCK_AFTER_S:
+            return HealthStatus(False, {"live": False, "why": f"its loop has stopped for {_STUCK_AFTER_S:.0f} s"})
+        return HealthStatus(True, {"live": True})
+
+    def ready(self) -> HealthStatus:
+        """Whether it has caught up after its start or its last error, and the cluster answers."""
+        why = [reason for reason in (self._waiting_for, self.live().body.get("why")) if reason]
+        if self._is_cluster_silent():
+            why.append(f"the cluster has not answered for {LAG_IS_OLD_S:.0f} s")
+        if why:
+            return HealthStatus(False, {"ready": False, "why": why})
+        return HealthStatus(True, {"ready": True})
+
+    def exposition(self, accept: str) -> tuple[bytes, str]:
+        """The metrics in the format that an Accept header asks for, and the content type."""
+        encode, content_type = choose_encoder(accept)
+        return encode(self._registry), content_type
+
+    def collect(self) -> Iterable[Metric]:
+        """Yield all metrics for one scrape."""
+        yield CounterMetricFamily("epochfence_publisher_records", "Acknowledged records of outcomes.", self.written)
+        text = "Age of the newest moment up to which all decisions are known to be published."
+        yield GaugeMetricFamily("epochfence_publisher_lag_seconds", text, now_s() - self._complete_at_s)
+        text = "Offsets of decisions that are not published. Absent if the cluster does not answer."
+        lag = GaugeMetricFamily("epochfence_publisher_lag_records", text, labels=("partition",))
+        with self._lock:
+            if not self._is_cluster_silent():
+                for number, end in sorted(self._ends.items()):
+                    lag.add_metric([str(number)], max(0, end - self._published[number]))
+        yield lag
+
+
+@contextmanager
+def serving(status: PublisherStatus, settings: Settings, bootstrap: str, chosen: str | None) -> Iterator[None]:
+    """Serve the status at the `chosen` address. None is the default address, and an empty one serves nothing.
+
+    Raises UsageError if a chosen address cannot be bound. If the default cannot, the log says so.
+    """
+    server = _bind(status, chosen)
+    if server is None:
+        yield
+        return
+    log.info("serving", host=server.server_address[0], port=server.port)
+    over = threading.Event()
+    server.start()
+    threading.Thread(target=_ask_for_ends, args=(status, settings, bootstrap, over), daemon=True).start()
+    try:
+        yield
+    finally:
+        over.set()
+        server.close()
+
+
+def _bind(status: PublisherStatus, chosen: str | None) -> StatusServer | None:
+    if chosen == "":
+        return None
+    host, port = address(chosen or DEFAULT_ADDRESS, worker=0)
+    try:
+        return StatusServer(host, port, status, status.exposition)
+    except OSError as error:
+        why = f"{host}:{port} cannot be bound ({error.strerror or error}): choose another --metrics-address"
+        if chosen:
+            raise UsageError(why) from None
+        log.warning("no metrics", why=why)
+        return None
+
+
+def _ask_for_ends(status: PublisherStatus, settings: Settings, bootstrap: str, over: threading.Event) -> None:
+    admin = None
+    while not over.wait(ASK_EVERY_S):
+        if not status.places:
+            continue
+        with suppress(EpochfenceError, KafkaException):  # /ready and the lag in seconds show an outage
+            if admin is None:
+                admin = lasting_admin(admin_config(settings, bootstrap))
+            status.note_ends({number: end for (_, number), end in stable_offsets(admin, status.places).items()})
+    if admin is not None:
+        close_admin(admin)
