@@ -8,7 +8,7 @@ partitions: 4
 replication: {laptop: 1, cluster: 3}
 min_insync_replicas: {laptop: 1, cluster: 2}
 writers: [publisher]
-readers: []
+readers: [consumer]
 describers: []
 config:
   # The newest record of a call replaces the earlier ones.

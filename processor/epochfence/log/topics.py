@@ -40,6 +40,7 @@ Role = Literal[
     "gateway",
     "compensator",
     "reader",
+    "consumer",
     "auditor",
     "operator",
     "repair",

@@ -28,7 +28,8 @@ ROLES: Mapping[Role, str] = {
     "planner": "a `Planner`, or `send` with a planner's events. It writes `results` for the tools that it runs itself",
     "gateway": "a `ToolGateway`",
     "compensator": "a `Compensator`",
-    "reader": "`decisions`, `Decisions`",
+    "reader": "`decisions`, `Decisions`, a `SealedConsumer`",
+    "consumer": "any consumer of `outcomes`",
     "auditor": "`audit`, `watch`, `console`",
     "operator": "`doctor`, `table`, `resolve`, `repair`",
     "repair": "`repair --apply`, and all that an operator does",
@@ -53,7 +54,10 @@ class Right(NamedTuple):
 
 def rights_of(role: Role, prefix: str) -> list[Right]:
     """The ACLs of a role for topics with this prefix, in the order of the topics."""
-    roles = {role}
+    if role == "consumer":  # often another team, which must neither see arguments nor move a reader's offsets
+        outcomes = topic_name(prefix, OUTCOMES)
+        return [Right(TOPIC, outcomes, "READ"), Right(GROUP, f"{outcomes}.", "READ", prefixed=True)]
+    roles: set[str] = {role}
     if role == "repair":
         roles.add("operator")
     elif role == "archiver":
