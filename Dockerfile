@@ -14,15 +14,20 @@ COPY schemas schemas
 COPY topics topics
 # An environment of its own: a base from a distribution keeps pip out of the system's Python.
 RUN python3 -m venv /opt/epochfence && \
-    PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt /opt/epochfence/bin/pip install --no-cache-dir .
+    PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt \
+    /opt/epochfence/bin/pip install --no-cache-dir '.[console,registry,store]'
 
 FROM ${BASE_IMAGE}
 COPY --from=build /opt/epochfence /opt/epochfence
 COPY docker/processor-health /usr/local/bin/
-RUN useradd --system --uid 10001 --create-home epochfence
+# The root file system may be read-only. State belongs in a volume at /var/lib/epochfence.
+RUN groupadd --gid 10001 epochfence && \
+    useradd --uid 10001 --gid 10001 --create-home epochfence && \
+    install --directory --owner epochfence --group epochfence /var/lib/epochfence
 ENV PATH=/opt/epochfence/bin:$PATH \
     PYTHONUNBUFFERED=1
-USER epochfence
+# Kubernetes can check runAsNonRoot only for a numeric user.
+USER 10001:10001
 WORKDIR /home/epochfence
 # epochfence is process 1: `docker stop` sends it SIGTERM, and it drains and leaves.
 ENTRYPOINT ["epochfence"]

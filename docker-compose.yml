@@ -1,25 +1,34 @@
-# The whole job on one machine: Apache Kafka, the topics, the processor.
+# The pipeline on one machine: Apache Kafka, the topics, the processor and the publisher.
 #
-#   docker compose up                      then, on this machine: EPOCHFENCE_BOOTSTRAP_SERVERS=127.0.0.1:9092
-#   docker compose run --rm demo           the story of the ghost write, on this broker
-#   docker compose down --volumes          ends it and forgets the data
+#   docker compose up                         then, on this machine: EPOCHFENCE_BOOTSTRAP_SERVERS=127.0.0.1:9092
+#   docker compose --profile monitoring up    adds the console (port 9470), Prometheus (9090) and Grafana (3000)
+#   docker compose run --rm demo              the story of the ghost write, on this broker
+#   docker compose --profile monitoring down --volumes    ends it all and forgets the data
 #
-# EPOCHFENCE_KAFKA_IMAGE   another image with the contract of apache/kafka
-# EPOCHFENCE_KAFKA_PORT    the port on 127.0.0.1, if not 9092
-# EPOCHFENCE_BASE_IMAGE    what the processor's image is built on, if not python:3.11-slim
+# EPOCHFENCE_CONSOLE_TOKEN   the console's password, of 16 characters or more. Without it the console does not start
+# EPOCHFENCE_KAFKA_IMAGE     another image with the contract of apache/kafka
+# EPOCHFENCE_KAFKA_PORT      the port on 127.0.0.1, if not 9092
+# EPOCHFENCE_BASE_IMAGE      what the processor's image is built on, if not python:3.11-slim
 
 x-epochfence: &epochfence
   image: epochfence/processor:local
   # Otherwise Compose first asks Docker Hub for this name, which is not ours there.
   pull_policy: never
-  build:
-    context: .
-    args:
-      BASE_IMAGE: ${EPOCHFENCE_BASE_IMAGE:-python:3.11-slim}
-      # The same Python with a C compiler, which makes the processor three times as fast.
-      BUILD_IMAGE: ${EPOCHFENCE_BASE_IMAGE:-python:3.11}
-  environment:
+  read_only: true
+  tmpfs: [/tmp]
+  cap_drop: [ALL]
+  environment: &environment
     EPOCHFENCE_BOOTSTRAP_SERVERS: kafka:19092
+  depends_on:
+    topics:
+      condition: service_completed_successfully
+
+x-healthcheck: &healthcheck
+  test: [CMD, /usr/local/bin/processor-health]
+  interval: 10s
+  timeout: 15s
+  retries: 12
+  start_period: 10s
 
 services:
   kafka:
@@ -60,38 +69,78 @@ services:
 
   topics:
     <<: *epochfence
+    # Only this service builds the image, because parallel builds of one tag can fail.
+    build:
+      context: .
+      args:
+        BASE_IMAGE: ${EPOCHFENCE_BASE_IMAGE:-python:3.11-slim}
+        # The same Python with a C compiler, which makes the processor three times as fast.
+        BUILD_IMAGE: ${EPOCHFENCE_BASE_IMAGE:-python:3.11}
     command: [topics, apply]
-    restart: "no"
     depends_on:
       kafka:
         condition: service_healthy
 
   processor:
     <<: *epochfence
-    command: [run]
+    command: [run, --metrics-address, "0.0.0.0:9464"]
     restart: on-failure
     # SIGTERM: it commits what is decided, then leaves the group.
     stop_grace_period: 30s
-    healthcheck:
-      test: [CMD, /usr/local/bin/processor-health]
-      interval: 5s
-      timeout: 15s
-      retries: 12
-      start_period: 10s
-    depends_on:
-      kafka:
-        condition: service_healthy
-      topics:
-        condition: service_completed_successfully
+    healthcheck: *healthcheck
+
+  publisher:
+    <<: *epochfence
+    command: [publish, --state, /var/lib/epochfence/publisher.db, --metrics-address, "0.0.0.0:9464"]
+    restart: on-failure
+    volumes:
+      - publisher-state:/var/lib/epochfence
+    healthcheck: *healthcheck
+
+  console:
+    <<: *epochfence
+    command: [console, --listen, "0.0.0.0:9470"]
+    profiles: [monitoring]
+    environment:
+      <<: *environment
+      EPOCHFENCE_CONSOLE_TOKEN: ${EPOCHFENCE_CONSOLE_TOKEN:-}
+    ports:
+      - "127.0.0.1:9470:9470"
+
+  prometheus:
+    image: prom/prometheus:v3.5.0
+    profiles: [monitoring]
+    volumes:
+      - ./docker/monitoring/prometheus.yaml:/etc/prometheus/prometheus.yml:ro
+      - ./examples/alerts.yaml:/etc/prometheus/alerts.yaml:ro
+    extra_hosts: ["host.docker.internal:host-gateway"]
+    ports:
+      - "127.0.0.1:9090:9090"
+
+  grafana:
+    image: grafana/grafana:12.1.0
+    profiles: [monitoring]
+    environment:
+      # Anyone on this machine may view, and password logins are off.
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_AUTH_BASIC_ENABLED: "false"
+      GF_AUTH_DISABLE_LOGIN_FORM: "true"
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+      GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
+      GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/epochfence.json
+    volumes:
+      - ./docker/monitoring/grafana-datasource.yaml:/etc/grafana/provisioning/datasources/epochfence.yaml:ro
+      - ./docker/monitoring/grafana-dashboards.yaml:/etc/grafana/provisioning/dashboards/epochfence.yaml:ro
+      - ./docker/monitoring/dashboard.json:/etc/grafana/dashboards/epochfence.json:ro
+    ports:
+      - "127.0.0.1:3000:3000"
 
   demo:
     <<: *epochfence
     command: [demo]
-    restart: "no"
     profiles: [demo]
-    depends_on:
-      kafka:
-        condition: service_healthy
 
 volumes:
   kafka-data:
+  publisher-state:

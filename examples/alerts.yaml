@@ -1,4 +1,5 @@
-# Alert rules for Prometheus. Name this file under `rule_files`, and scrape the processors as the job `epochfence`.
+# Alert rules for Prometheus. Name this file under `rule_files`. Scrape the processors as the job `epochfence`, and the
+# publisher as `epochfence-publisher`.
 # docs/guides/operate.md says what to do about each alert.
 groups:
   - name: epochfence
@@ -81,4 +82,53 @@ groups:
         labels: {severity: page}
         annotations:
           summary: A processor does not answer.
+          command: epochfence doctor
+
+  - name: epochfence-senders
+    rules:
+      - alert: EpochfenceOpenTransaction
+        expr: epochfence_open_transaction_seconds > 90
+        labels: {severity: page}
+        annotations:
+          summary: >-
+            An open transaction of the producer {{ $labels.producer_id }} {{ $labels.transactional_id }} blocks
+            {{ $labels.topic }}[{{ $labels.partition }}].
+          command: epochfence doctor
+
+      - alert: EpochfenceTimeoutWaitExpired
+        expr: increase(epochfence_expired_timeout_waits_total[10m]) > 0
+        labels: {severity: page}
+        annotations:
+          summary: Timeouts have stopped waiting for a hanging transaction, so timely calls may be undone.
+          command: epochfence doctor
+
+  - name: epochfence-publisher
+    rules:
+      - alert: EpochfencePublisherLag
+        expr: epochfence_publisher_lag_seconds > 60
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: The topic outcomes is stale. See the publisher's /ready and its log.
+          command: epochfence doctor
+
+      # The second half notices a pod that is gone, and stays silent if you run no publisher.
+      - alert: EpochfencePublisherAway
+        expr: >-
+          max by (job) (up{job="epochfence-publisher"}) == 0
+          or (count by (job) (last_over_time(epochfence_publisher_lag_seconds[1d]))
+          unless count by (job) (epochfence_publisher_lag_seconds))
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: The publisher does not answer, so the topic outcomes may be stale.
+
+  - name: epochfence-agents
+    rules:
+      - alert: EpochfenceAgentNotReady
+        expr: epochfence_agent_ready == 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "A replica of {{ $labels.agent }} is not ready for fenced calls."
           command: epochfence doctor

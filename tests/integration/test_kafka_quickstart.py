@@ -1,31 +1,51 @@
 """The Kafka lines of the README and the quickstart run as they stand, apart from the topic prefix."""
 
 import subprocess
-import sys
 
 import pytest
 
 from tests.support.processes import tutorial
-from tests.support.processes.verbs import ROOT, environment
+from tests.support.processes.verbs import ROOT, command_line, environment
 from tests.support.servers.corner import until
+from tests.support.servers.fenced import fence
 
 pytestmark = pytest.mark.integration
 
 QUICKSTART = (ROOT / "docs/guides/kafka-quickstart.md").read_text("utf-8")
 
 
-def test_the_quickstart_and_then_the_readme(fenced, tmp_path):
-    corner = fenced.corner
-    variables = environment() | fenced.variables | {"XDG_STATE_HOME": str(tmp_path), "EPOCHFENCE_TEST_CLUSTER": "given"}
+@pytest.fixture
+def pipeline(cluster, tmp_path):
+    """What `docker compose up` starts. Gives the topic prefix and the reader's variables."""
+    with fence(cluster, tmp_path) as log:
+        variables = (
+            environment() | log.variables | {"XDG_STATE_HOME": str(tmp_path), "EPOCHFENCE_TEST_CLUSTER": "given"}
+        )
+        with subprocess.Popen(command_line("publish"), env=variables) as publisher:
+            try:
+                until(lambda: any(tmp_path.glob("epochfence/publish/*.db")), "the publisher has its topic", 90)
+                yield log.corner.prefix, variables
+            finally:
+                publisher.kill()
+
+
+def test_the_quickstart(pipeline, tmp_path):
+    prefix, variables = pipeline
     for program in tutorial.blocks(QUICKSTART, "python"):
         name = program.splitlines()[0].removeprefix("# ")
-        (tmp_path / name).write_text(tutorial.with_prefix(program, corner.prefix), "utf-8")
-    assert tutorial.type_commands(QUICKSTART, tmp_path, variables) == 8
+        (tmp_path / name).write_text(tutorial.with_prefix(program, prefix), "utf-8")
+    assert tutorial.type_commands(QUICKSTART, tmp_path, variables) == 7
 
-    producer, test = tutorial.blocks(tutorial.README_ON_KAFKA, "python")
-    subprocess.run([sys.executable, "-c", tutorial.with_prefix(producer, corner.prefix)], env=variables, check=True)
-    until(lambda: corner.sealed() == 8, "the README's event is decided")
-    (tmp_path / "test_readme.py").write_text(test, "utf-8")
-    lines = [line.partition("#")[0] for line in "".join(tutorial.blocks(tutorial.README_ON_KAFKA, "sh")).splitlines()]
-    typed = "".join(f"$ {line}\n…\n" for line in lines) + "$ python -m pytest test_readme.py\n…1 passed…\n"
-    assert tutorial.type_commands(f"```console\n{typed}```", tmp_path, variables) == 5
+
+def test_each_step_of_the_readme_shows_something(pipeline, tmp_path):
+    prefix, variables = pipeline
+    programs = tutorial.blocks(tutorial.README_ON_KAFKA, "python")
+    for name, program in zip(("produce.py", "consume.py", "test_readme.py"), programs, strict=True):
+        (tmp_path / name).write_text(tutorial.with_prefix(program, prefix), "utf-8")
+    outcome = programs[1].partition("  # ")[2].splitlines()[0]
+    typed = f"$ python produce.py\n$ python consume.py\n{outcome}\n"
+    (replay,) = tutorial.blocks(tutorial.README_ON_KAFKA, "sh")
+    for line, shown in zip(replay.splitlines(), ("OPEN…FENCE", "order-7…FENCE", "2 decisions"), strict=True):
+        typed += f"$ {line.partition('#')[0]}\n…{shown}…\n"
+    typed += "$ python -m pytest test_readme.py\n…1 passed…\n"
+    assert tutorial.type_commands(f"```console\n{typed}```", tmp_path, variables) == 6

@@ -257,7 +257,8 @@ def test_a_files_processor_serves_every_metric_that_the_alert_rules_ask_for(fold
         until(lambda: needing_a_person() == 3, "the new call in the metrics")
         assert httpx.get(f"http://127.0.0.1:{port}/ready", trust_env=False, timeout=60).status_code == 200
         samples = scrape()
-    (group,) = yaml.safe_load((ROOT / "examples" / "alerts.yaml").read_text("utf-8"))["groups"]
+    # tests/integration/test_deployment.py has the other groups.
+    group, *_ = yaml.safe_load((ROOT / "examples" / "alerts.yaml").read_text("utf-8"))["groups"]
     for rule in group["rules"]:
         asked = re.findall(r'(epochfence_\w+)(?:{(\w+)="(\w+)"})?', rule["expr"])
         grouped = set(re.findall(r"\$labels\.(\w+)", rule["annotations"]["summary"]))
