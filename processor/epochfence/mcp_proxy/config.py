@@ -1,6 +1,6 @@
 """`fence.toml` names the real server, its fenced tools, and how each tool is undone.
 
-docs/guides/mcp.md describes the file.
+docs/reference/mcp-config.md describes the file.
 """
 
 import json
