@@ -2,7 +2,8 @@
 
 - docs/protocol.md: the table of the fold, and the lists of verdicts, statuses and reasons.
 - docs/guides/simulator.md: the options that a promise needs.
-- docs/guides/deploy.md: the settings, and the ACLs of each role from topics/*.yaml.
+- docs/reference/settings.md: the settings.
+- docs/reference/kafka.md: the ACLs of each role from topics/*.yaml.
 - docs/reference/cli.md: the subcommands, from their help texts.
 
 python -m docs.generate            rewrites the pages
@@ -25,7 +26,8 @@ from epochfence.protocol.vocabulary import Orphans, Reason, Status, Verdict
 from epochfence.simulation.world import ExplorationSettings, Promise
 
 PAGE = Path(__file__).with_name("protocol.md")
-RIGHTS_PAGE = Path(__file__).parent / "guides/deploy.md"
+RIGHTS_PAGE = Path(__file__).parent / "reference/kafka.md"
+SETTINGS_PAGE = Path(__file__).parent / "reference/settings.md"
 VERBS_PAGE = Path(__file__).parent / "reference/cli.md"
 SIMULATOR_PAGE = Path(__file__).parent / "guides/simulator.md"
 
@@ -120,7 +122,8 @@ def pages() -> dict[Path, dict[str, str]]:
     return {
         PAGE: generated(),
         SIMULATOR_PAGE: {"promises": promises()},
-        RIGHTS_PAGE: {"settings": settings_table(), "rights": rights()},
+        SETTINGS_PAGE: {"settings": settings_table()},
+        RIGHTS_PAGE: {"rights": rights()},
         VERBS_PAGE: {"common options": verbs.common_options(), "verbs": verbs.verbs()},
     }
 

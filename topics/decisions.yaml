@@ -20,7 +20,7 @@ config:
   # decided_at_ms.
   message.timestamp.type: LogAppendTime
   # One decision may hold a call's arguments, the evidence and a payload, each up to max_body_bytes.
-  # The rest is for long ids and names. docs/guides/deploy.md says when less is enough.
+  # The rest is for long ids and names. docs/reference/kafka.md says when less is enough.
   max.message.bytes: 8388608
   # A leader without all records would lose acknowledged ones.
   unclean.leader.election.enable: false

@@ -68,7 +68,7 @@ def test_an_old_log_grows_unevenly_and_then_moves_to_more_partitions(cluster, pr
         doctor = run_verb("doctor", *where(cluster, prefix))
         assert (doctor.returncode, b"pinned to 4 partitions" in doctor.stdout) == (0, True), doctor.stdout
 
-    steps = tutorial.section((ROOT / "docs/guides/deploy.md").read_text("utf-8"), "Partitions").partition("### Move")[2]
+    steps = tutorial.section((ROOT / "docs/guides/partitions.md").read_text("utf-8"), "Move to more partitions")
     lines = [
         line.replace("epochfence2.", f"{prefix}2.").replace("epochfence.", prefix)
         for line in re.findall(r"`epochfence (.*?)`", steps)

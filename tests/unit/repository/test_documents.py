@@ -82,7 +82,7 @@ def test_generated_pages_agree_with_the_code(path: Path) -> None:
 
 
 def test_every_setting_is_told_with_its_default() -> None:
-    page = (ROOT / "docs/guides/deploy.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/settings.md").read_text("utf-8")
     told = {row[0].strip("`"): row[1].strip("`") for row in rows(page, "| setting | default |")}
     assert told.keys() == Settings.model_fields.keys()
     for name, field in Settings.model_fields.items():
