@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Producer
 
 from tests.support.logs import builders
 from tests.support.processes.processor_process import RunningProcessor
@@ -29,7 +30,8 @@ def send_calls(corner: Corner, name: str, *partitions: int) -> None:
     corner.send_all(builders.call(call_id=corner.call_id_in(n, name), occurred_at_ms=2**50) for n in partitions)
 
 
-def test_kept_partitions_are_decided_while_gained_ones_load_also_through_another_rebalance(corner: Corner) -> None:
+def gain_a_partition_that_cannot_load(corner: Corner) -> tuple[RunningProcessor, Producer]:
+    """A worker that decides partitions 0 to 2, and restores 3 until the producer's transaction ends."""
     staying, guest = corner.processor(slot="a"), corner.processor(slot="b")
     send_calls(corner, "first", 0, 1, 2, 3)
     staying.start()
@@ -39,7 +41,7 @@ def test_kept_partitions_are_decided_while_gained_ones_load_also_through_another
     assert (logged(staying, "restored"), logged(staying, "kept")) == ([0, 1, 2, 3], [0, 1])
     guest.wait_ready()
 
-    blocker = corner.transactional("blocker")  # a restore of partition 3 waits for it
+    blocker = corner.transactional("blocker")
     blocker.begin_transaction()
     blocker.produce(corner.prefix + "epoch-table", b"aborted", b"aborted", 3)
     assert blocker.flush(30) == 0
@@ -47,7 +49,23 @@ def test_kept_partitions_are_decided_while_gained_ones_load_also_through_another
     until(lambda: logged(staying, "restored")[4:] == [2], "it has gained the partitions")
     send_calls(corner, "second", 0, 1, 2, 3)
     corner.wait_decided(7, staying)
+    return staying, blocker
 
+
+def test_a_restore_ends_when_its_partition_goes_to_another_worker(corner: Corner) -> None:
+    staying, blocker = gain_a_partition_that_cannot_load(corner)
+    corner.processor(slot="z").start()
+    assert staying.wait_ready(times=3) == [0, 1]
+    blocker.abort_transaction(30)
+    send_calls(corner, "third", 0, 1, 2, 3)
+    corner.wait_decided(12, staying)
+    corner.stop_all()
+    assert logged(staying, "restored")[4:] == [2]
+    corner.check()
+
+
+def test_kept_partitions_are_decided_while_gained_ones_load_also_through_another_rebalance(corner: Corner) -> None:
+    staying, blocker = gain_a_partition_that_cannot_load(corner)
     first = corner.processor(slot="0")
     first.start()
     assert first.wait_ready() == [0, 1]

@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
+from confluent_kafka import Producer
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -47,6 +48,8 @@ from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.preflight import refuse_unfit_topics
 from epochfence.errors import AccessError
 from epochfence.log.kafka.acls_by_role import ROLES, Right, rights_of
+from epochfence.log.kafka.open_transactions import TransactionWitness
+from epochfence.log.kafka.options import sender_config
 from epochfence.log.topics import Role
 from epochfence.operations.archive_cluster import ClusterArchiver
 from epochfence.operations.publishing.publisher import PublisherOptions, publish
@@ -511,6 +514,21 @@ def refused(settings: Settings) -> str:
         client(read_one)(settings)
     assert time.monotonic() - began < WITHIN_S
     return str(error.value)
+
+
+@pytest.mark.parametrize(("transactional_id", "named"), [(PREFIX + "mailer", PREFIX + "mailer"), ("foreign", "")])
+def test_a_processor_may_name_the_producer_of_an_open_transaction(topics, transactional_id, named):
+    config = sender_config(topics.settings("superuser"), topics.bootstrap)
+    sender = Producer({**config, "transactional.id": transactional_id})
+    sender.init_transactions(30)
+    sender.begin_transaction()
+    sender.produce(PREFIX + "results", b"aborted", b"aborted", 0)
+    assert sender.flush(30) == 0
+    with TransactionWitness(topics.settings("processor"), topics.bootstrap) as witness:
+        oldest = witness.oldest_producers([(PREFIX + "results", 0), (PREFIX + "compensations", 0)])
+    sender.abort_transaction(30)
+    ((producer_id, name),) = oldest.values()
+    assert (producer_id >= 0, name) == (True, named)
 
 
 def test_a_refused_client_is_told_why(broker: SecureBroker, tmp_path: Path) -> None:

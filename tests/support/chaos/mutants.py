@@ -82,7 +82,7 @@ def _refused(topic: str, corner: Corner, make: Make) -> None:
     somebody = corner.transactional("somebody")
 
     def waits() -> bool:
-        """An input's end is told and contradicted again and again: what this partition has fetched is not decided."""
+        """Hide results of one partition, so that the timeouts that it has fetched are not decided."""
         somebody.produce(corner.prefix + "results", b"taken back", b"1", 1)
         return somebody.flush(30) == 0
 
