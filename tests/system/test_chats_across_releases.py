@@ -56,7 +56,7 @@ def test_a_chat_whose_last_turn_was_cut_off_goes_on(tmp_path):
         assert (
             run(environment(), "for n in (1, 2): turn('texts', n); turn('ids', n, turn=n, after=n - 1)") == ids + texts
         )
-        assert run(environment(), "fence.rollback_blocking('ids', after_turn=1)") == ids[:2] + texts
+        assert run(environment(), "fence.rollback_blocking('ids', after_turn=0)") == ids[:1] + texts
         assert run(old, "fence.rollback_blocking('ids')") == texts
     finally:
         end_processors(tmp_path / "log.epochfence")

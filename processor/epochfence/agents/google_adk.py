@@ -285,6 +285,7 @@ def _history_of(
         turn=_turn_of(events, context),
         answers_to=lambda tool_call_id: [one.response for one in _answers_in(events[mark:]) if one.id == tool_call_id],
         inserts_earlier_calls=True,
+        begins_run=True,  # only a new run adds a message of the user
     )
 
 

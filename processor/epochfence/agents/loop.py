@@ -173,6 +173,7 @@ class ToolLoop:
             has_answer=partial(self._has_answer, messages),
             messages=messages,
             answers_to=None if self._has_asked else partial(_answers_to, messages),
+            begins_run=not self._has_asked,
         )
 
     def _has_answer(self, messages: list[Message[Any]], call: MissedCall) -> bool:

@@ -167,7 +167,7 @@ class FenceCapability(AbstractCapability[Any]):
         tools = {tool.name for tool in request_context.model_request_parameters.function_tools}
         history = _history_of(ctx.conversation_id, ctx.messages, tools, _ids_of(ctx))
         if ctx.messages[_newest_response(ctx.messages)].run_id != ctx.run_id:  # the run has answered no call yet
-            history = replace(history, answers_to=partial(_answers_to, ctx.messages))
+            history = replace(history, answers_to=partial(_answers_to, ctx.messages), begins_run=True)
         found = await restoring.restored(self._fence, history, self._restore)
 
         in_place = await self._answer_in_place(history.unanswered, found, ctx, request_context)

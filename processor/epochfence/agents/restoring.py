@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
 from typing import Any, Literal, get_args
 
 from epochfence.agents.fence import Fence
@@ -64,6 +65,7 @@ class History:
     - `messages`: for a rewind, the messages from the one that has the bookmark, or all if there is no bookmark.
     - `has_all_calls`: for a rewind, whether the framework has stored each message itself, from the beginning.
     - `answers_to`: the contents of the answers to a tool_call_id, unless they are known to have come from the fence.
+    - `begins_run`: whether the run has not asked the model yet. Only then can a user's message be a resent one.
     """
 
     conversation: str | None
@@ -81,6 +83,7 @@ class History:
     messages: Sequence[Message[Any]] = ()
     has_all_calls: bool = False
     answers_to: AnswersTo | None = None
+    begins_run: bool = False
 
 
 @dataclass(frozen=True)
@@ -170,6 +173,7 @@ def _reading(fence: Fence, history: History, restore: Restore) -> Callable[[], A
         has_open_calls=bool(history.unanswered),
         answers_to=history.answers_to,
         stopped=fence._core.steps.stopped,
+        begins_run=history.begins_run,
     )
 
 
@@ -350,7 +354,24 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
             lines.append(history_rules.about(tool_call_id, news.note))
         elif not is_restored and not _has_success(history, news.answered):
             add(news.answered, answer_id, tool_call_id)
-    return found.with_lines(lines)
+    return _with_earlier_tries(found.with_lines(lines), missed.of_earlier_tries, history, restore)
+
+
+def _with_earlier_tries(found: Restored, calls: Sequence[MissedCall], history: History, restore: Restore) -> Restored:
+    """A store that appends each message has the calls of a turn before its resent message. They must also follow it."""
+    placed = {call.call_id for call in found.calls}
+    copies = []
+    lines = []
+    for call in calls:
+        if call.call_id in placed or call.note in found.note:
+            continue
+        known_as = call.tool_call_id if call.tool_call_id in history.tool_call_ids else None
+        lines.append(history_rules.of_earlier_try(known_as, call.note))
+        if restore == "calls" and _has_tool_of(history, call):
+            ids = (history_rules.restored_id(f"copy {number} of {call.call_id}") for number in count())
+            new_id = next(each for each in ids if each not in history.tool_call_ids)
+            copies.append(replace(call, tool_call_id=new_id, note=lines[-1], is_closed=True))
+    return replace(found, calls=[*copies, *found.calls]).with_lines(lines)
 
 
 def _has_success(history: History, call: MissedCall) -> bool:

@@ -1,7 +1,7 @@
 """Orders the chat turns of a conversation by their ids, as pure functions.
 
-1. A call belongs to the turn that its entry names. A call that names none belongs to the turn that began last, unless
-   a model has made it after the end of that turn.
+1. A call belongs to the turn that its entry names, or that has adopted it. Any other belongs to the turn that began
+   last, unless a model has made it after the end of that turn.
 2. A turn comes after the one that the application has declared as its `after`.
 3. Turns that rule 2 does not relate are ordered by their beginnings.
 
@@ -79,6 +79,9 @@ class TurnOrder:
             self._begin(number, mark.turn, is_declared=mark.is_declared)
         if mark.is_end and mark.turn == self._newest:
             self._has_newest_ended = True
+        for at, request in enumerate(self._requests if mark.adopts else ()):
+            if request.call_id in mark.adopts:
+                self._requests[at] = request._replace(turn=mark.turn, began=number)
 
     def _begin(self, number: int, turn: str, *, is_declared: bool) -> None:
         if is_declared and not self._has_declared and self._has_model_call:

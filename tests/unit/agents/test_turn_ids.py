@@ -12,7 +12,7 @@ from epochfence.agents.loop import ToolLoop
 from epochfence.compat.agents.attachments import digest_of_attachments
 from epochfence.errors import UsageError
 from tests.support.frameworks import chat_buttons, require
-from tests.support.frameworks.conversation import Seats
+from tests.support.frameworks.conversation import Seats, books
 from tests.support.frameworks.neutral_chats import IN_THIS_ENVIRONMENT, Said
 from tests.support.logs.shop import scene
 
@@ -255,5 +255,52 @@ _CLOSED = [_CALL, Said("answer", "Cancelled by the user", "c1")]
 async def test_a_stopped_call_is_read_once(shop, framework, turn, since):
     chat = await Chat.open(shop, framework)
     await chat.stopped(turn, None, 1)
-    await chat.turn(turn, None, history=[ASKS, *since])
+    ids = ("b", turn) if turn and since[-1].role == "user" else (turn, None)
+    await chat.turn(*ids, history=[ASKS, *since])
     assert chat.times_read("seat 1 is yours") == 1
+
+
+# ---- retries on a history that has the first try --------------------------------------------------------------------
+
+
+@each_framework
+@scene
+async def test_each_retry_gets_the_calls_of_its_turn_after_its_message(shop, framework):
+    chat = await Chat.open(shop, framework)
+    await chat.turn("a", None, 1)
+    for _ in range(2):
+        await chat.turn("a", None, history=[*chat.request, DONE, ASKS])
+        request, _, answer = chat.request[-3:]
+        assert ("Tool call c1" in request.text, answer.text) == (True, "seat 1 is yours")
+
+
+@pytest.mark.parametrize("first_try", ["stopped", "stored", "removed"])
+@scene
+async def test_a_retry_on_a_checkpointer(shop, first_try):
+    chat = await Chat.open(shop, "langchain")
+    from tests.support.frameworks.on_langchain import InMemorySaver, RemoveMessage, Script, agent_with
+
+    agent = agent_with(chat.fence, {"book": chat.book}, Script(books(1, wait=2)), checkpointer=InMemorySaver())
+    config = {"configurable": {"thread_id": "chat", "turn": "a", "after": None}}
+    with suppress(TimeoutError):
+        await asyncio.wait_for(agent.ainvoke({"messages": ["Please"]}, config), 1 if first_try == "stopped" else 9)
+    removal = [RemoveMessage(id="__remove_all__")] * (first_try == "removed")
+    messages = (await agent.ainvoke({"messages": [*removal, "Please"]}, config))["messages"]
+    assert [message.text[:6] for message in messages[-4:]] == ["Please", "", "seat 1", "done"]
+
+
+@scene
+async def test_a_message_that_the_graph_adds_is_no_retry(shop):
+    chat = await Chat.open(shop, "langchain")
+    from langchain.agents.middleware import before_model
+
+    from tests.support.frameworks.on_langchain import FenceMiddleware, Script, agent_with
+
+    @before_model
+    async def remind(state, runtime):
+        return {"messages": ["Be brief."]}
+
+    script = Script(books(1), books(2))
+    agent = agent_with(chat.fence, {"book": chat.book}, script, middleware=[remind, FenceMiddleware(chat.fence)])
+    await agent.ainvoke({"messages": ["Please"]}, {"configurable": {"thread_id": "chat", "turn": "a", "after": None}})
+    assert script.answers == ["seat 1 is yours", "seat 2 is yours"]

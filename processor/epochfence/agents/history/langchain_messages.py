@@ -13,7 +13,7 @@ from functools import cache, lru_cache, partial
 from itertools import islice
 from typing import Any, TypeAlias
 from uuid import uuid4
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
@@ -37,6 +37,7 @@ with extra("langchain"):
         convert_to_messages,
     )
     from langchain_core.runnables import RunnableConfig
+    from langgraph.config import get_stream_writer
     from langgraph.graph.message import REMOVE_ALL_MESSAGES
 
 Translated: TypeAlias = Message[Any]
@@ -60,6 +61,8 @@ _ON_THEIR_WAY: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCal
 """For each agent between the steps 1 and 3, the calls of its carrier by their tool_call_ids. The graph's state must not
 have their answers before the hooks have run."""
 
+_RUNS_THAT_HAVE_ASKED: "WeakSet[object]" = WeakSet()
+
 
 # ---- one request to the model ---------------------------------------------------------------------------------------
 
@@ -75,14 +78,20 @@ class ModelNodeRun:
         self._agent = _agent_of(config)
         self._refused: list[BaseMessage] = []
         """The restored messages that the provider has refused."""
-        self.history = history_of(state, config, tools, self._settled)
+        self._run = _present_run()
+        begins_run = self._run not in _RUNS_THAT_HAVE_ASKED
+        if begins_run and TurnIds.of_run(config.get("configurable"), None):
+            state = self._stored  # an edit may have removed messages that the state's own bookmark has seen
+        history = history_of(state, config, tools, self._settled)
+        self.history = replace(history, begins_run=begins_run and not self._at_open_end(MessageKind.RESTORED))
         self.found = Restored()
 
     def accept(self, found: Restored) -> None:
         """Take the additions. The calls of earlier turns that a carrier has just brought still need their notes."""
         said = "\n".join(self.history.said)
         notes = _notes_of(self._at_open_end(MessageKind.EARLIER))
-        self.found = found.with_lines([note for note in notes if note not in said])
+        linking = _notes_of(self._at_open_end(MessageKind.RESTORED), only_closed=True)
+        self.found = found.with_lines([*(note for note in notes if note not in said), *linking])
 
     def _at_open_end(self, *kinds: MessageKind) -> list[BaseMessage]:
         open_end = history_rules.open_end(_translated(self._stored[self._settled :]))
@@ -128,6 +137,8 @@ class ModelNodeRun:
     def finish(self) -> list[Any]:
         """End the request. Returns the update that makes the stored messages equal to those that the model has read."""
         self._on_their_way.pop(self._agent, None)
+        if self._run is not None:
+            _RUNS_THAT_HAVE_ASKED.add(self._run)
         if not self._can_be_edited:
             return [message.item for message in self._additions(_translated(self._stored))]
         whole = self.completed(self._stored)
@@ -166,6 +177,14 @@ class ModelNodeRun:
         return _answer(call.name, call.tool_call_id, self.found.left_out(call), is_error=False)
 
 
+def _present_run() -> object:
+    """An object that stands for one run of a graph, which has no id. None outside of a graph."""
+    try:
+        return get_stream_writer()
+    except (KeyError, RuntimeError):
+        return None
+
+
 def is_carried(state: Any, tool_call_id: str | None) -> bool:
     """Step 2: whether a tool call is a carrier's. Then its tool must not run."""
     for message in reversed(messages_of(state)):
@@ -186,21 +205,27 @@ def _by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
     return [group for group in (earlier, present) if group]
 
 
-def _notes_of(restored: Sequence[BaseMessage]) -> list[str]:
-    return [
-        message.response_metadata[_CARRIED][call["id"]]["note"]
+def _notes_of(restored: Sequence[BaseMessage], *, only_closed: bool = False) -> list[str]:
+    carried = [
+        message.response_metadata[_CARRIED][call["id"]]
         for message in restored
         for call in getattr(message, "tool_calls", ())
     ]
+    return [facts["note"] for facts in carried if facts.get("closed") or not only_closed]
 
 
 def _carrier_of(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
-    in_place_ids = {call.call_id for call in in_place}
+    in_place_ids = {call.tool_call_id for call in in_place}
     asked = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
     carried = {}
     for call in calls:
         success = call.call_id if call.error is None else None
-        carried[call.tool_call_id] = {"note": call.note, "in_place": call.call_id in in_place_ids, "success": success}
+        carried[call.tool_call_id] = {
+            "note": call.note,
+            "in_place": call.tool_call_id in in_place_ids,
+            "success": success,
+            "closed": call.is_closed,
+        }
     return AIMessage("", tool_calls=asked, response_metadata={_CARRIED: carried})
 
 

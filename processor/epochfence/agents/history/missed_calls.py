@@ -73,7 +73,7 @@ class MissedCall:
     is_earlier: bool = False
     """Whether it was made before the user's newest message. It must not be shown as the answer to that."""
     is_closed: bool = False
-    """Whether the history has the call with an answer that does not show its outcome."""
+    """Whether the history has the call at another place, where it does not count. A note then links the two."""
 
 
 class Audience(Enum):
@@ -115,6 +115,8 @@ class Missed:
     corrections: dict[str, str] = field(default_factory=dict)
     """The mark of a call -> a sentence of `news` that a history needs only if it has the mark."""
     news: list[News] = field(default_factory=list)
+    of_earlier_tries: list[MissedCall] = field(default_factory=list)
+    """For an adapter: the standing successes of the present turn, if this request begins a retry."""
 
     @property
     def text(self) -> str:
@@ -179,6 +181,7 @@ class MissedCallsReader:
         has_open_calls: bool = False,
         answers_to: AnswersTo | None = None,
         stopped: Container[str] = (),
+        begins_run: bool = False,
     ) -> Missed:
         """The calls of a model that its history lacks. Run it in the fence's event loop."""
         if self.site is not None and self.site.asked:
@@ -217,7 +220,22 @@ class MissedCallsReader:
             for seen in filterfalse(turns.has_ids_for, told):
                 if turns.texts.is_earlier(seen, ended, has_older_bookmark=bookmark is not None and seen in unseen.lost):
                     earlier.append(seen)
-        return _marked(await self._in_words(conversation, unseen), {seen.call.call_id for seen in earlier}, closed)
+            await turns.adopt([seen.call.call_id for seen in unseen.lost if seen not in earlier])
+        missed = _marked(await self._in_words(conversation, unseen), {seen.call.call_id for seen in earlier}, closed)
+
+        # 4. A retry gets the calls of its earlier tries.
+        if begins_run and turn.is_declared and turn.is_unanswered and not turn.has_restored_calls:
+            tried = await turns.calls_of_earlier_tries(head)
+            return replace(missed, of_earlier_tries=await self._successes_among(conversation, tried))
+        return missed
+
+    async def _successes_among(self, conversation: str, call_ids: set[str]) -> list[MissedCall]:
+        if not call_ids:
+            return []
+        found = await calls_of(self.calls.log, self.agent, conversation, lambda request: request.call_id in call_ids)
+        found = [await with_undo_around(self.calls.log, seen) for seen in found]
+        standing = [seen for seen in found if isinstance(seen.state, Committed) and seen.undo is None]
+        return [_missed_call(seen, 0, self.tools.get(seen.call.tool)) for seen in standing]
 
     async def standing_within(self, conversation: str, path: Path) -> list[str]:
         """The successful calls within a model's call that no undo will reach, as a note would write them."""

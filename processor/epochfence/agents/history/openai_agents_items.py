@@ -127,6 +127,7 @@ class RequestRestorer:
         tools = {tool.name for tool in self._data.agent.tools}
         history = history_of(self._conversation, last.bookmark if continues else None, since, whole, tools)
         history = replace(history, turn=self.turn, inserts_earlier_calls=True, answers_to=partial(_answers_to, since))
+        history = replace(history, begins_run=not is_same_turn)
         found = await restoring.restored(self._fence, history, "notes" if is_filtered_handoff else restore)
 
         # 3. Store the new additions before the model reads them.

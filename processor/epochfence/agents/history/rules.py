@@ -369,6 +369,11 @@ def as_earlier(sentence: str) -> str:
     return f"Of an earlier turn, before the user's newest message: {sentence.replace(DO_NOT_REPEAT, '')}"
 
 
+def of_earlier_try(tool_call_id: str | None, sentence: str) -> str:
+    """A line about a call that was made for the user's newest message, before that was sent again."""
+    return about(tool_call_id, f"This message was sent before, and has led to this one call: {sentence}")
+
+
 def note_of(lines: Sequence[str]) -> str:
     """The note with these lines. It is empty if there are none."""
     if not lines:

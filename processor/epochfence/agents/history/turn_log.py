@@ -3,12 +3,14 @@
 1. A history that has a bookmark knows what that says.
 2. Otherwise it knows what the model had read at the end of the turn `after`. If that turn was stopped, or is the
    present one, the turn before it counts.
-3. A call answers the present request only if it was made in a turn with the same id.
+3. A call answers the present request only if it was made in a turn with the same id. A retry gets all
+   these calls after the user's message, even if the history has them before it.
 
 `compat.agents.text_receipts` decides for the turns that have no declared id.
 """
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from typing import Any
@@ -21,7 +23,7 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.compat.agents.text_receipts import TextReceipts
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallTakenBack, TurnMark
+from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack, TurnMark
 
 log = Log()
 
@@ -47,6 +49,11 @@ class TurnLog:
         if self._mark is not None and is_first:
             return await self._ledger.append(self._mark)
         return await self._ledger.head()
+
+    async def adopt(self, call_ids: Sequence[str]) -> None:
+        """Record that these calls without ids answer the present request, so that its rollback covers them."""
+        if call_ids and self._mark is not None and self._mark.is_declared:
+            await self._ledger.append(replace(self._mark, adopts=tuple(call_ids)))
 
     async def end(self, reply: str | None) -> None:
         """Record the end of the turn. `reply`: the model's final text, if the history lacks it."""
@@ -104,6 +111,21 @@ class TurnLog:
                 what_to_do="pass the id that the newest stored turn had as `turn`",
             )
         return None
+
+    async def calls_of_earlier_tries(self, head: LedgerHead) -> set[str]:
+        """The call_ids that the model has requested in the present turn, since the turn `after`."""
+        assert self._mark is not None
+        call_ids = set()
+        entries: Any = self._ledger.newest_first(head)
+        async with aclosing(entries):
+            async for numbered in entries:
+                entry = numbered.entry
+                if isinstance(entry, TurnMark) and entry.turn == self._mark.after != self._mark.turn:
+                    break
+                is_present = isinstance(entry, CallRequested) and entry.note.get(TURN_ID) == self._mark.turn
+                if is_present and not entry.note["inside"]:
+                    call_ids.add(entry.call_id)
+        return call_ids
 
     def is_undone_since_stored(self, seen: Seen) -> bool:
         """Whether the texts of a stored turn may speak of a call that was rolled back later."""

@@ -57,6 +57,8 @@ class Turn:
     """Whether the model has said nothing since the user's message. Only then may calls be inserted before it."""
     texts: Callable[[], TextTurn | None] = lambda: None
     """Reads the whole history."""
+    has_restored_calls: bool = False
+    """Whether the fence has put calls after the user's message."""
 
     @property
     def is_declared(self) -> bool:
@@ -90,10 +92,10 @@ def turn_of_messages(
     messages: Sequence[Message[Item]], content: ContentReader[Item], ids: TurnIds | None = None
 ) -> Turn | None:
     """`turn_of` for translated messages. A history that the provider keeps may show no message of the user."""
-    is_unanswered = True
+    later = set[MessageKind]()
     for message in reversed(messages):
         if message.kind is MessageKind.USER:
-            return Turn(ids, is_unanswered, cache(partial(text_turn_of, messages, content)))
-        if message.kind is MessageKind.MODEL:
-            is_unanswered = False
+            texts = cache(partial(text_turn_of, messages, content))
+            return Turn(ids, MessageKind.MODEL not in later, texts, MessageKind.RESTORED in later)
+        later.add(message.kind)
     return Turn(ids) if ids is not None and ids.is_declared else None

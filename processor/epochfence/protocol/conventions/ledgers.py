@@ -228,11 +228,13 @@ class TurnMark:
     is_end: bool = False
     bookmark: str | None = None
     """At the end: the bookmark of the last request to the model."""
+    adopts: tuple[str, ...] = ()
+    """The call_ids of an earlier try without ids, which the model has got as this turn's calls."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
         facts = _present(agent=self.agent, after=self.after, declared=self.is_declared or None, bookmark=self.bookmark)
-        return {"ends" if self.is_end else "begins": self.turn, **facts}
+        return {"ends" if self.is_end else "begins": self.turn, **facts, **_present(adopts=self.adopts or None)}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
@@ -244,6 +246,7 @@ class TurnMark:
             is_declared=fields.get("declared", False),
             is_end="ends" in fields,
             bookmark=fields.get("bookmark"),
+            adopts=tuple(fields.get("adopts", ())),
         )
 
 
