@@ -32,6 +32,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.system.abandoned_tasks import stop_if_abandoned
 from epochfence.system.threads import in_thread
+from epochfence.system.time_slices import map_items
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_event
 from epochfence.wire.routing import key_of, partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
@@ -458,7 +459,7 @@ class FileConnection(LogConnection):
                     )
                     self._refuse_closed()
                     ends = ends or now_ends
-                    yield self._advance(records, positions, ends)
+                    yield await self._advance(records, positions, ends)
                     is_behind = any(positions[number] < end for number, end in now_ends.items())
                 while not live.has_dropped:
                     self._refuse_closed()  # `wake` only reaches a waiting reader
@@ -471,7 +472,7 @@ class FileConnection(LogConnection):
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
         """A first batch that ends near the end of the log, with only the decisions about unfinished calls."""
         records, next_offsets = await self._read_file(partial(file_reading.read_unfinished_from, start))
-        return Batch(list(map(self._decode, records)), next_offsets, caught_up=False)
+        return Batch(await map_items(self._decode, records), next_offsets, caught_up=False)
 
     async def committed_ends(self) -> Mapping[int, int]:
         """The end of each partition. A ping tells it much sooner than the file, which must be opened first."""
@@ -499,7 +500,9 @@ class FileConnection(LogConnection):
         if self._failure is not None:
             raise self._failure
 
-    def _advance(self, records: list[DecisionRecord], positions: dict[int, int], ends: Mapping[int, int]) -> Batch:
+    async def _advance(
+        self, records: list[DecisionRecord], positions: dict[int, int], ends: Mapping[int, int]
+    ) -> Batch:
         """Move `positions` past these records, and return them as a batch.
 
         `ends` are the ends when the reading began.
@@ -507,7 +510,7 @@ class FileConnection(LogConnection):
         moved = {record.partition: record.offset + 1 for record in records}
         positions |= moved
         caught_up = all(positions[number] >= end for number, end in ends.items())
-        return Batch([self._decode(record) for record in records], moved, caught_up)
+        return Batch(await map_items(self._decode, records), moved, caught_up)
 
     def _advance_live(self, live: list[_LiveDecision], positions: dict[int, int]) -> Batch:
         """Move `positions` past the decisions that the processor has sent, and return them as a batch.

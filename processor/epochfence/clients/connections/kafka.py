@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, M
 from concurrent.futures import Future
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, Message, TopicPartition
@@ -50,6 +51,7 @@ from epochfence.settings import Settings
 from epochfence.system.abandoned_tasks import stop_if_abandoned
 from epochfence.system.thread_pool import ThreadPool
 from epochfence.system.threads import in_thread
+from epochfence.system.time_slices import map_chunks, map_items
 from epochfence.wire.codec import OutputDecoder, frame
 
 log = Log()
@@ -395,15 +397,16 @@ class KafkaConnection(LogConnection):
         behind = {number for number, offset in positions.items() if offset < end[number]}
         topic = self._facts.decisions_topic
         decoder = OutputDecoder(self._lookup)
+        decode = partial(decision_of, topic, decoder=decoder)
         sealed_records = SealedRecords(topic, decoder, positions)
         # If the first records are deleted, the position stays. Then the cluster reports that decisions are missing.
         read_from = {number: look_back_from(offset, begin[number]) for number, offset in positions.items()}
         async with aclosing(self._fetches(read_from, lambda: sealed_records.to_pause(positions))) as fetches:
             async for fetched in fetches:
                 self._refuse_closed()
-                sealed = sealed_records.of(fetched)
+                sealed = await _seal_in_slices(sealed_records, fetched) if behind else sealed_records.of(fetched)
                 behind -= {number for number, offset in sealed.read_to.items() if offset >= end[number]}
-                decisions = [decision_of(topic, record, decoder) for record in _about(sealed.records, tool_prefix)]
+                decisions = await map_items(decode, _about(sealed.records, tool_prefix))
                 yield _batch(decisions, sealed, caught_up=not behind)
 
     async def _fetches(self, start: dict[int, int], to_pause: Callable[[], set[int]]) -> AsyncGenerator[Fetched, None]:
@@ -555,6 +558,18 @@ class KafkaConnection(LogConnection):
         """Read all partitions of the epoch table, and return the calls that are `wanted`. This blocks."""
         partitions = read_table(self._settings, self._bootstrap, wanted=wanted)
         return [record for partition in partitions for record in partition.calls()]
+
+
+async def _seal_in_slices(sealed_records: SealedRecords, fetched: Fetched) -> Sealed:
+    """The same result as `sealed_records.of(fetched)`, without blocking the event loop."""
+    parts = await map_chunks(lambda chunk: sealed_records.of(Fetched(chunk, {}, set())), fetched.records)
+    end = sealed_records.of(fetched._replace(records=[]))
+    records: list[CommittedRecord] = []
+    next_offsets: dict[int, int] = {}
+    for part in (*parts, end):
+        records += part.records
+        next_offsets |= part.next_offsets
+    return Sealed(records, next_offsets, end.read_to)
 
 
 def _about(records: list[CommittedRecord], tool_prefix: str) -> list[CommittedRecord]:
