@@ -9,32 +9,51 @@ Run it on a quiet machine, with the compiled package: `make compiled`, and PYTHO
 
 import argparse
 import time
+import traceback
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
+from typing import NamedTuple
 
-from bench.calls import file_log, fleet, mcp_latency, release_comparison, rollback
+from bench.calls import catch_up, file_log, fleet, mcp_latency, release_comparison, rollback, start
 from bench.calls.durable import compare
-from bench.harness import earlier_release, java_program, report, stage
+from bench.harness import earlier_release, java_program, machine, report, stage
 from bench.harness.workload import HUGE, LARGE, SMALL
 from bench.processor import latency, rebalance, release, scale, throughput
+from bench.turns import counts
+from bench.turns import latency as turn_latency
 from epochfence.engine.hot_path import is_compiled
 
-SECTIONS: dict[str, Callable[[int, bool], str | None]] = {
-    "small": partial(throughput.section, SMALL),
-    "large": partial(throughput.section, LARGE),
-    "release": release.section,
-    "call": release_comparison.section,
-    "rollback": rollback.section,
-    "huge": partial(throughput.section, HUGE),
-    "latency": latency.section,
-    "scale": scale.section,
-    "rebalance": rebalance.section,
-    "fleet": fleet.section,
-    "file": file_log.section,
-    "durable": compare.section,
-    "mcp": mcp_latency.section,
+
+class Section(NamedTuple):
+    """`measure` takes the rounds and whether to use few events. It returns Markdown, or None on a busy machine."""
+
+    measure: Callable[[int, bool], str | None]
+    rounds: int
+    uses_warm_broker: bool = False
+
+
+SECTIONS = {
+    "machine": Section(machine.section, 1),
+    "latency": Section(latency.section, 2, uses_warm_broker=True),
+    "turn": Section(turn_latency.section, 4, uses_warm_broker=True),
+    "catch-up": Section(catch_up.section, 3, uses_warm_broker=True),
+    "small": Section(partial(throughput.section, SMALL), 2),
+    "start": Section(start.section, 5),
+    "call": Section(release_comparison.section, 3),
+    "rollback": Section(rollback.section, 3),
+    "mcp": Section(mcp_latency.section, 2),
+    "file": Section(file_log.section, 2),
+    "durable": Section(compare.section, 2),
+    "release": Section(release.section, 2),
+    "large": Section(partial(throughput.section, LARGE), 1),
+    "huge": Section(partial(throughput.section, HUGE), 1),
+    "scale": Section(scale.section, 1),
+    "rebalance": Section(rebalance.section, 1),
+    "fleet": Section(fleet.section, 3),
+    "counts": Section(counts.section, 1),
 }
-"""Each takes the number of rounds and whether to use few events, and returns Markdown, or None if it has no figure."""
+"""In the order of a run. The last two need no quiet machine."""
 
 
 def prepare(sections: list[str]) -> None:
@@ -42,10 +61,34 @@ def prepare(sections: list[str]) -> None:
     stage.broker_jars()
     if {"small", "large", "latency"} & set(sections):
         java_program.command([])
-    if {"release", "call", "rollback", "mcp"} & set(sections):
+    if {"release", "start", "call", "rollback", "mcp"} & set(sections):
         earlier_release.compiled_package()
     if "durable" in sections:
         compare.python_of_peers()
+
+
+def run(name: str, rounds: int | None, *, few: bool, write: bool) -> bool:
+    """Measure a section, and return whether that worked. A failure is printed, so that the next section can run."""
+    section = SECTIONS[name]
+    began_s = time.monotonic()
+    try:
+        if not section.uses_warm_broker:
+            latency.WARM_BROKER.close()
+        text = section.measure(rounds or (1 if few else section.rounds), few)
+        if text is None:
+            print(f"The section {name} has no figure, because other programs kept the machine busy.", flush=True)
+            return few
+        print(f"\n{text}\n\nThe section {name} took {time.monotonic() - began_s:.0f} s.\n", flush=True)
+        if write:
+            report.write(name, text)
+        if write and name == "small":
+            report.write_ratio_to_readme(text)
+    except (Exception, SystemExit) as error:
+        if isinstance(error, SystemExit) and isinstance(error.code, int):  # SIGTERM
+            raise
+        print(f"The section {name} has failed:\n{traceback.format_exc()}", flush=True)
+        return False
+    return True
 
 
 def main() -> None:
@@ -55,7 +98,7 @@ def main() -> None:
     either.add_argument("--write", action="store_true", help="into docs/reference/performance.md")
     either.add_argument("--few", action="store_true", help="few events")
     either.add_argument("--prepare", action="store_true", help="only build the peers of the sections")
-    parser.add_argument("--rounds", type=report.positive, default=3)
+    parser.add_argument("--rounds", type=report.positive, help="of every section, in place of its default")
     given = parser.parse_args()
     if unknown := set(given.sections) - SECTIONS.keys():
         parser.error(f"there is no section {', '.join(sorted(unknown))}: choose from {', '.join(SECTIONS)}")
@@ -64,21 +107,10 @@ def main() -> None:
     if given.prepare:
         prepare(given.sections or list(SECTIONS))
         return
-    failed = []
-    for name in given.sections or SECTIONS:
-        began = time.monotonic()
-        text = SECTIONS[name](given.rounds, given.few)
-        if text is None:
-            print(f"The section {name} has no figure, because other programs kept the machine busy.", flush=True)
-            failed.append(name)
-            continue
-        print(f"\n{text}\n\nThe section {name} took {time.monotonic() - began:.0f} s.\n", flush=True)
-        if given.write:
-            report.write(name, text)
-            if name == "small":
-                report.write_ratio_to_readme(text)
-    if failed and not given.few:
-        raise SystemExit(f"not measured: {', '.join(failed)}")
+    with closing(latency.WARM_BROKER):
+        done = {name: run(name, given.rounds, few=given.few, write=given.write) for name in given.sections or SECTIONS}
+    if failed := [name for name in done if not done[name]]:
+        raise SystemExit(f"not measured: {' '.join(failed)}")
 
 
 if __name__ == "__main__":

@@ -3,10 +3,11 @@
 It compares ratios of one run and the bytes of a closed call, never times. They are much the same on another machine,
 but with large bodies they depend on its speed of SHA-256. Rates and latencies feel every other program, so on a busy
 machine only CPU time and memory count. Noise comes and goes, and a regression stays: the guard fails only if a ratio is
-worse than its tolerance in every attempt.
+worse than its tolerance in every attempt. The counts of a turn have no noise, and are measured once.
 
     python -m bench.check            # `make bench-check`: some minutes
     python -m bench.check --write    # expect the medians of this run from now on
+    python -m bench.check --counts   # only the counts of a turn, which need no quiet machine; also with --write
     python -m bench.check --few      # few events, to see that it works: it compares nothing
 """
 
@@ -28,6 +29,7 @@ from bench.harness.stage import Stage, broker, new_stage
 from bench.harness.workload import HUGE, LARGE, SMALL
 from bench.processor import latency
 from bench.processor.throughput import measure
+from bench.turns import counts
 
 EXPECTED = ROOT / "bench" / "expected.json"
 _EVENTS = {SMALL: 300_000, LARGE: 80_000, HUGE: 20_000}
@@ -53,6 +55,9 @@ TOLERANCES = {
     "rate": Tolerance(None, 0.65),
     "latency": Tolerance(1.75, None),
     "memory": Tolerance(1.15, None),
+    "function": Tolerance(1.15, None),
+    "round": Tolerance(1.0, None),
+    "searches": Tolerance(1.0, None),
 }
 
 
@@ -118,7 +123,7 @@ def worse(expected: Ratios, found: Ratios) -> dict[str, str]:
     """A line for each ratio that is worse than its tolerance; a ratio that was not expected says nothing."""
     lines = {}
     for name in found.keys() & expected.keys():
-        tolerance, value, was = TOLERANCES[name.split()[0]], found[name], expected[name]
+        tolerance, value, was = TOLERANCES[name.split()[0].rstrip(",")], found[name], expected[name]
         if tolerance.at_most is not None and value > was * tolerance.at_most:
             lines[name] = f"{name}: {value:.2f}, and at most {was * tolerance.at_most:.2f} is expected"
         if tolerance.at_least is not None and value < was * tolerance.at_least:
@@ -137,10 +142,19 @@ def always_worse(expected: Ratios, tried: Iterable[Ratios]) -> list[str]:
     return sorted(lines.values())
 
 
+def _counts(bootstrap: str, directory: Path, *, few: bool) -> Ratios:
+    measured = counts.measure(bootstrap, directory, few)
+    return {f"{name}, {variant}": value for variant, own in measured.items() for name, value in own.items()}
+
+
+def _expected() -> Ratios:
+    return dict(json.loads(EXPECTED.read_text()))
+
+
 def _write(tried: list[Ratios]) -> None:
     names = sorted(set.intersection(*map(set, tried)))
     medians = {name: round(statistics.median(found[name] for found in tried), 2) for name in names}
-    EXPECTED.write_text(json.dumps(medians, indent=2) + "\n")
+    EXPECTED.write_text(json.dumps(_expected() | medians, indent=2, sort_keys=True) + "\n")
 
 
 def main() -> None:
@@ -148,13 +162,16 @@ def main() -> None:
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--write", action="store_true")
     either.add_argument("--few", action="store_true")
+    parser.add_argument("--counts", action="store_true")
     given = parser.parse_args()
     with broker() as (bootstrap, directory):
+        counted = _counts(bootstrap, directory, few=given.few)
+        tried = iter([{}]) if given.counts else attempts(bootstrap, directory, few=given.few)
         if given.few:
-            next(attempts(bootstrap, directory, few=True))
+            next(tried)
         elif given.write:
-            _write(list(attempts(bootstrap, directory)))
-        elif lines := always_worse(json.loads(EXPECTED.read_text()), attempts(bootstrap, directory)):
+            _write([counted | found for found in tried])
+        elif lines := always_worse(_expected(), [counted]) + always_worse(_expected(), tried):
             raise SystemExit("\n".join(f"worse: {line}" for line in lines))
 
 

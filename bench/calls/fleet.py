@@ -207,5 +207,5 @@ def section(rounds: int, few: bool) -> str:
     busy = [machine.busy_share()]
     with broker() as (bootstrap, directory):
         text = measure(bootstrap, directory, rounds, 2 * _WAVE if few else _HISTORY)
-    conditions = machine.conditions(busy, *machine.kafka_versions())
+    conditions = machine.conditions(busy)
     return f"{text}\n\n{report.count(rounds, 'round')} of each start, and one of the rest. {conditions}"

@@ -33,7 +33,7 @@ WORK = ("function calls", "tasks", "timers")
 """The counts of timed_agent.py."""
 _NO_SLOWER = 1.1
 """A tenth is for noise."""
-_SECTION_CALLS = 1_000
+_SECTION_CALLS = 400
 _COUNTED_CALLS = 100
 _TURN = 5
 _WARM_UP = 50

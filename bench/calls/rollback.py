@@ -5,7 +5,7 @@ tree and a commit take turns, each time in a new process. It then exits with 1 i
 
     python -m bench rollback    # the section of the page
     python -m bench.calls.rollback [1000 10000]
-    python -m bench.calls.rollback 1000 --against b1735d7
+    python -m bench.calls.rollback 1000 --against 5ed45c3
 """
 
 import argparse
@@ -26,6 +26,7 @@ from bench.harness.report import Cell, count, figure, positive, table
 SIZES = (1_000, 10_000)
 LIMIT_S_A_CALL = 0.015
 LIMIT_BESIDE_A_COMMIT = 1.1
+_SECTION_CALLS = 250
 _THIS = Path(epochfence.__file__).parents[1]
 
 
@@ -58,7 +59,7 @@ def compare(commit: str, calls: int, rounds: int) -> float:
 
 def section(rounds: int, few: bool) -> str | None:
     """For the page: the package that this program has imported, beside the last release. None on a busy machine."""
-    calls = 20 if few else SIZES[0]
+    calls = 20 if few else _SECTION_CALLS
     packages = [(RELEASE, compiled_package()), ("this version", _THIS)]
     measured: dict[str, list[dict[str, float]]] = {name: [] for name, _ in packages}
     busy = []

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from bench.harness.processes import ROOT
 
-RELEASE = "0.3.0"
-COMMIT = "b1735d7"
+RELEASE = "0.5.0"
+COMMIT = "5ed45c3"
 
 
 def unpack(commit: str, folder: Path, *paths: str) -> Path:

@@ -8,6 +8,7 @@ import subprocess
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from importlib.metadata import version
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -60,13 +61,19 @@ def was_quiet(busy_shares: Sequence[float]) -> bool:
 
 
 def conditions(busy_shares: Sequence[float], *versions: str, if_busy: str = "so rates and times are left out") -> str:
-    """The sentences that stand under a table."""
-    facts = [f"{os.cpu_count()} cores of {_processor()}", f"SHA-256 at {cell(sha256_bytes_per_s() / 1e6)} MB/s"]
-    facts += [f"Python {platform.python_version()}", f"epochfence {__version__}", f"hot path {hot_path()}"]
-    load = f"Other programs used {statistics.mean(busy_shares):.0%} of the cores"
+    """The sentence that stands under a table."""
+    facts = [__version__, hot_path(), f"{os.cpu_count()} cores", *versions]
+    facts.append(f"other load {statistics.mean(busy_shares):.0%}")
     if not was_quiet(busy_shares):
-        load += f", {if_busy}"
-    return f"Measured on {datetime.now(UTC).date()}: {', '.join([*facts, *versions])}. {load}."
+        facts.append(if_busy)
+    return f"Version {', '.join(facts)}."
+
+
+def section(rounds: int, few: bool) -> str:
+    """For the page: what all tables of a run have in common."""
+    facts = [_processor(), f"SHA-256 at {cell(sha256_bytes_per_s() / 1e6)} MB/s", f"Python {platform.python_version()}"]
+    facts += [*kafka_versions(), f"LangChain {version('langchain')}"]
+    return f"Measured on {datetime.now(UTC).date()}: {', '.join(facts)}."
 
 
 def sha256_bytes_per_s() -> float:

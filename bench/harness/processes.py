@@ -1,5 +1,6 @@
 """Processes that a bench starts: until when they run, and what CPU time they and their children have taken."""
 
+import json
 import os
 import signal
 import subprocess
@@ -9,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 _READY_S = 300.0
 """A start may load a table of millions of calls."""
@@ -75,6 +77,12 @@ def running(
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+
+
+def json_from(module: str, *arguments: str) -> Any:
+    """Run a module in a new process, and return the JSON that it prints."""
+    environment = {**os.environ, "LANGSMITH_TRACING_V2": "false"}
+    return json.loads(subprocess.check_output([sys.executable, "-m", module, *arguments], cwd=ROOT, env=environment))
 
 
 def leave_on_sigterm() -> None:

@@ -62,8 +62,9 @@ def figure(rounds: Iterable[float | None]) -> Cell:
 def table(head: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
     """A table of Markdown, without the columns that have no figure."""
     kept = [number for number in range(len(head)) if any(row[number] is not None for row in rows)]
-    lines = [head, ["---"] * len(head), *rows]
-    return "".join(f"| {' | '.join(cell(line[number]) for number in kept)} |\n" for line in lines)
+    lines = [f"| {' | '.join(cell(line[number]) for number in kept)} |\n" for line in (head, *rows)]
+    lines.insert(1, f"{'|---' * len(kept)}|\n")
+    return "".join(lines)
 
 
 def cell(value: Cell) -> str:

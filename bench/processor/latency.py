@@ -2,29 +2,29 @@
 
 Open loop: events begin on a fixed schedule, so that a stall is felt by every event that would have begun meanwhile.
 Each program is warmed up first with events that are not counted. Each decision is checked. A rate at which decisions
-come ever later is no rate for that program. Then the time of a whole fenced call.
+come ever later is no rate for that program.
 
     python -m bench latency
 """
 
-import asyncio
 import math
+import statistics
 import time
 import uuid
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from bench.calls import agent_latency
 from bench.calls.client_latency import quantiles
 from bench.harness import machine
 from bench.harness.backlog import WrongRunError
 from bench.harness.contestants import Contestant, kafka_streams, ours, pass_through
 from bench.harness.processes import running
-from bench.harness.report import Cell, count, figure, table
+from bench.harness.report import Cell, cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
 from epochfence.log.kafka.options import reader_config, waiting_sender_config
 from epochfence.log.topics import topic_name
@@ -34,15 +34,16 @@ from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event
 from epochfence.wire.routing import partition_of
 
 RATES = [100, 1_000, 10_000]
-FENCED_CALL = "one call at a time", "a fenced call on Kafka that does nothing"
-_ROUND_S = 4.0
-_UNCOUNTED_S = 1.0
+_STREAMS = "Kafka Streams"
+_ROUND_S = 3.0
+_UNCOUNTED_S = 0.5
 _TIMEOUT_MS = 3_600_000
 """Longer than the bench: no watchdog adds events to those that are counted."""
 _WARM_UP_PER_S = 2_000
-_WARM_UP_S = 15.0
-_BROKER_ROUND_S = 10.0
-_BROKER_MAX_ROUNDS = 30
+_WARM_UP_S = 3.0
+_JVM_WARM_UP_S = 15.0
+_BROKER_ROUND_S = 8.0
+_BROKER_MAX_ROUNDS = 12
 _STEADY_ROUNDS = 3
 _FASTER = 0.93
 """A round counts as faster if its p50 is below this share of the best one before it."""
@@ -54,7 +55,7 @@ _LEAST_POLL_S = 0.001
 """A shorter one is none for librdkafka, which counts in ms: the measuring would spin on a core that others need."""
 
 
-Measured = dict[tuple[Cell, str], list[dict[str, float] | None]]
+Measured = dict[tuple[int, str], list[dict[str, float] | None]]
 """By rate and program: the quantiles of each round, or None if the program did not keep up."""
 
 
@@ -67,14 +68,14 @@ class Ready(NamedTuple):
 
 
 def events_in_time(stage: Stage, rate: int, seconds: float, decides: bool) -> list[float] | None:
-    """Seconds from when an event was due to when a reader has its decision, of each but those of the first second.
+    """Seconds from when an event was due to when a reader has its decision, of each but the first ones.
 
     None where the decisions do not keep up with the events. Raises SystemExit where they are wrong or missing.
     """
     producer = Producer(waiting_sender_config(stage.settings, stage.bootstrap))
     reader = _reader_at_end(stage)
     topic = topic_name(stage.prefix, "tool-calls")
-    ready = list(_tool_calls(int(rate * (seconds + _UNCOUNTED_S)), stage.partitions))
+    ready = list(tool_calls(int(rate * (seconds + _UNCOUNTED_S)), stage.partitions))
     total, due, seen = len(ready), dict[bytes, float](), dict[bytes, float]()
     begin = time.perf_counter() + 0.2
     last_due = begin + total / rate
@@ -113,7 +114,7 @@ def _check(values: Iterable[bytes | None], calls: int) -> None:
         raise WrongRunError(f"{calls} calls got {len(verdicts)} decisions, and {verdicts.count(Verdict.OPEN)} are OPEN")
 
 
-def warm_up(stage: Stage, seconds: float = _WARM_UP_S) -> None:
+def warm_up(stage: Stage, seconds: float) -> None:
     """Events that are not counted: a JVM that has just started is slow, and so are topics that nobody has read yet."""
     events_in_time(stage, _WARM_UP_PER_S, seconds, decides=False)
 
@@ -132,6 +133,29 @@ def warm_broker(bootstrap: str, directory: Path) -> None:
     print(f"the broker's warm-up, p50 in ms: {', '.join(f'{middle:.1f}' for middle in middles)}", flush=True)
 
 
+class WarmBroker:
+    """One broker for consecutive sections that measure latency, because its warm-up takes a minute or more."""
+
+    def __init__(self) -> None:
+        self._stack = ExitStack()
+        self._started: tuple[str, Path] | None = None
+
+    def get(self, few: bool) -> tuple[str, Path]:
+        """Start it if necessary. Returns its bootstrap servers, and a directory for files."""
+        if self._started is None:
+            self._started = self._stack.enter_context(broker())
+            if not few:
+                warm_broker(*self._started)
+        return self._started
+
+    def close(self) -> None:
+        self._started = None
+        self._stack.close()
+
+
+WARM_BROKER = WarmBroker()
+
+
 def is_steady(middles: list[float]) -> bool:
     """Whether none of the last rounds was faster than those before them."""
     earlier, last = middles[:-_STEADY_ROUNDS], middles[-_STEADY_ROUNDS:]
@@ -147,7 +171,7 @@ def _reader_at_end(stage: Stage) -> Consumer:
     return reader
 
 
-def _tool_calls(calls: int, partitions: int) -> Iterator[Ready]:
+def tool_calls(calls: int, partitions: int) -> Iterator[Ready]:
     now_ms = time.time_ns() // 1_000_000
     for _ in range(calls):
         call_id = uuid.uuid4().hex
@@ -164,7 +188,7 @@ def contestants() -> list[Contestant]:
 
     Kafka Streams commits by the clock, and its best interval depends on the rate. So it runs with two.
     """
-    streams = [replace(kafka_streams(1, ms), name=f"Kafka Streams, 1 thread, commits every {ms} ms") for ms in (1, 10)]
+    streams = [replace(kafka_streams(1, ms), name=f"{_STREAMS}, {ms} ms") for ms in (1, 10)]
     return [ours(1), pass_through(), *streams]
 
 
@@ -173,38 +197,44 @@ def section(rounds: int, few: bool) -> str | None:
     share = 0.1 if few else 1.0
     busy: list[float] = []
     measured: Measured = {}
-    with broker() as (bootstrap, directory):
-        if not few:
-            warm_broker(bootstrap, directory)
-        for who in contestants():
-            stage = new_stage("latency", bootstrap)
-            busy.append(machine.busy_share())
-            with running(who.name, who.command(stage, directory), directory, who.readies, who.environment):
-                warm_up(stage, share * _WARM_UP_S)
-                for rate in RATES[: 1 if few else None]:
-                    found = [events_in_time(stage, rate, share * _ROUND_S, who.decides) for _ in range(rounds)]
-                    measured[rate, who.name] = [quantiles(times) if times else None for times in found]
-                if who.name == ours(1).name:
-                    calls = int(share * agent_latency.CALLS)
-                    measured[FENCED_CALL] = [
-                        asyncio.run(agent_latency.measure(stage.settings, calls)) for _ in range(rounds)
-                    ]
+    bootstrap, directory = WARM_BROKER.get(few)
+    for who in contestants():
+        stage = new_stage("latency", bootstrap)
+        busy.append(machine.busy_share())
+        with running(who.name, who.command(stage, directory), directory, who.readies, who.environment):
+            warm_up(stage, share * (_JVM_WARM_UP_S if who.name.startswith(_STREAMS) else _WARM_UP_S))
+            for rate in RATES[: 1 if few else None]:
+                found = [events_in_time(stage, rate, share * _ROUND_S, who.decides) for _ in range(rounds)]
+                measured[rate, who.name] = [quantiles(times) if times else None for times in found]
     if not few and not machine.was_quiet(busy):
         return None
-    said = f"{count(rounds, 'round')} of {_ROUND_S:g} s. {machine.conditions(busy, *machine.kafka_versions())}"
-    return f"{render(measured)}\n{said}"
+    said = f"{count(rounds, 'round')} of {_ROUND_S:g} s. {machine.conditions(busy)}"
+    return f"{render(measured)}\n{ratios_to_streams(measured)}\n\n{said}"
+
+
+def ratios_to_streams(measured: Measured) -> str:
+    """A sentence that compares the p50 of epochfence with that of the better commit interval at each rate."""
+    p50s = {
+        key: statistics.median(one["p50"] if one else math.inf for one in rounds) for key, rounds in measured.items()
+    }
+    ratios = []
+    for rate in sorted({rate for rate, _ in measured}):
+        best = min(p50 for (at, name), p50 in p50s.items() if at == rate and name.startswith(_STREAMS))
+        ratio = p50s[rate, ours(1).name] / best
+        if 0 < ratio < math.inf:
+            ratios.append(f"{cell(ratio)} at {rate:,}")
+    return f"The ratio of epochfence's p50 to the better one of Kafka Streams is {', '.join(ratios)} events/s."
 
 
 def render(measured: Measured) -> str:
-    """The table. A bare transaction is the p50 of the pass-through at the same rate, or else at the lowest."""
-    rows = []
-    for (rate, name), found in measured.items():
+    """The table. A bare transaction is the p50 of the pass-through at the same rate."""
+    rows: list[list[Cell]] = []
+    for (rate, name), found in sorted(measured.items(), key=lambda item: item[0][0]):
         p50, p99 = _times(found)
         if p50 is None and p99 is None:
             continue
-        bare = _times(measured.get((rate, pass_through().name)) or measured[RATES[0], pass_through().name])[0]
+        bare = _times(measured[rate, pass_through().name])[0]
         rows.append([rate, name, p50, p99, p50 / bare if isinstance(p50, float) and isinstance(bare, float) else None])
-    rows.sort(key=lambda row: RATES.index(row[0]) if row[0] in RATES else len(RATES))
     return table(["events/s", "program", "p50, ms", "p99, ms", "p50 in bare transactions"], rows)
 
 

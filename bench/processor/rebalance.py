@@ -125,6 +125,6 @@ def section(rounds: int, few: bool) -> str:
             for event, stalls in measure(stage, directory, rounds).items():
                 rows.append([calls, event, *(figure(of_kind) for of_kind in zip(*stalls, strict=True))])
             busy_shares.append(machine.busy_share())
-    conditions = machine.conditions(busy_shares, *machine.kafka_versions(), if_busy="which lengthens these times")
+    conditions = machine.conditions(busy_shares, if_busy="which lengthens these times")
     head = ["closed calls in the table", "event", "kept partitions, s", "moved partitions, s"]
     return f"{table(head, rows)}\n{count(rounds, 'round')}. {conditions}"

@@ -17,8 +17,8 @@ from bench.harness.stage import Stage, broker, new_stage
 from bench.harness.workload import FENCED, SMALL
 from bench.processor.throughput import Run, bench
 
-_EVENTS = 500_000
-_CALLS = 1_000_000
+_EVENTS = 300_000
+_CALLS = 300_000
 
 Figures = dict[str, list[float | None]]
 """A figure of each round, by the name of the program."""
@@ -78,5 +78,5 @@ def section(rounds: int, few: bool) -> str:
         rows.append(row("fenced calls, warm events/s", _of_runs(runs, "events_per_s")))
         rows.append(row(f"start with {calls:,} closed calls, s", seconds))
     rows.append(row("memory of a closed call, bytes", sizes))
-    said = f"{count(rounds, 'round')} of {events:,} events. {machine.conditions(busy, *machine.kafka_versions())}"
+    said = f"{count(rounds, 'round')} of {events:,} events. {machine.conditions(busy)}"
     return f"{table(['one worker', *(one.name for one in who), 'ratio'], rows)}\n{said}"

@@ -28,8 +28,8 @@ from bench.processor.throughput import measure
 from epochfence.log.topics import topic_name
 from epochfence.wire.schemas import INPUT_TOPICS
 
-_CALLS = 1_000_000
-_EVENTS = 300_000
+_CALLS = 500_000
+_EVENTS = 180_000
 _SHORT_RETENTION_MS = 1_000
 _CLOCK_AHEAD_MS = 3_600_000
 """The senders' clock in the history runs ahead, so that a short retention refuses no call as EXPIRED."""
@@ -142,7 +142,7 @@ def section(rounds: int, few: bool) -> str:
         costs, disk = scale.costs(events)
         history = scale.history([events // 3, events // 3 * 8])
     quiet = machine.was_quiet(scale.busy_shares)
-    conditions = machine.conditions(scale.busy_shares, *machine.kafka_versions())
+    conditions = machine.conditions(scale.busy_shares)
     return (
         f"{_starts(starts, quiet)}\n{table(['variant', 'CPU µs/event'], costs)}\n"
         f"{f'{history} ' if quiet else ''}{disk}\n\n{count(rounds, 'round')}. {conditions}"

@@ -26,7 +26,7 @@ from bench.harness.workload import FENCED, HUGE, LARGE, SMALL, Mix
 from bench.processor import agreement
 
 MIXES = {"small": SMALL, "large": LARGE, "huge": HUGE, "fenced": FENCED}
-EVENTS = {SMALL: 2_000_000, LARGE: 800_000, HUGE: 60_000, FENCED: 500_000}
+EVENTS = {SMALL: 2_000_000, LARGE: 800_000, HUGE: 40_000, FENCED: 500_000}
 """The JVM is warm after half of these. With HUGE it would need 13 GB of inputs, so Kafka Streams does not take part.
 It knows no ledgers, so it does not take part with FENCED either."""
 
@@ -106,10 +106,10 @@ def section(mix: Mix, rounds: int, few: bool) -> str:
         if mix is not HUGE:
             agreement.demand(new_stage("agreement", bootstrap), mix, agreement.EVENTS, directory)
         runs = bench(contestants(mix), {mix: EVENTS[mix] // (50 if few else 1)}, rounds, bootstrap, directory)
-    return render(runs, *machine.kafka_versions())
+    return render(runs)
 
 
-def render(runs: list[Run], *versions: str) -> str:
+def render(runs: list[Run]) -> str:
     """The table of the runs on one mix, and the ratio of each program in its best row."""
     busy = [run.busy_share for run in runs]
     names = list(dict.fromkeys(run.who for run in runs))
@@ -128,7 +128,7 @@ def render(runs: list[Run], *versions: str) -> str:
         said.append(f"epochfence has {cell(ratio)} times the warm rate of Kafka Streams.")
     if ratio := _ratio_of_best(cpus, min, "Kafka Streams"):
         said.append(f"Its CPU time is {cell(ratio)} times that of Kafka Streams.")
-    said.append(machine.conditions(busy, *versions))
+    said.append(machine.conditions(busy))
     return f"{table(['program', 'warm events/s', 'CPU µs/event'], rows)}\n{' '.join(said)}"
 
 
@@ -175,7 +175,7 @@ def main() -> None:
         if given.parts:
             print(parts(mix, events, bootstrap, directory))
         else:
-            print(render(bench(who, {mix: events}, given.rounds, bootstrap, directory), *machine.kafka_versions()))
+            print(render(bench(who, {mix: events}, given.rounds, bootstrap, directory)))
 
 
 if __name__ == "__main__":

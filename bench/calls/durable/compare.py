@@ -34,7 +34,7 @@ _NO_TELEMETRY = {
     "AWS_EC2_METADATA_DISABLED": "true",  # Restate has a client for AWS Lambda
     "AWS_REGION": "none",
 }
-_WINDOW_S = 4.0
+_WINDOW_S = 2.0
 _PATIENCE_S = 300
 _TIMES = {"call_ms": "one call, ms", "calls_per_s": f"calls/s, {AT_ONCE} at once"}
 _COSTS = {"cpu_ms_alone": "CPU ms/call, one at a time", "cpu_ms_at_once": f"CPU ms/call, {AT_ONCE} at once"}

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from bench import check
-from bench.__main__ import SECTIONS
+from bench.__main__ import SECTIONS, Section, main
 from bench.calls.release_comparison import Row, Timed
 from bench.harness import report
 from bench.harness.backlog import Expectations, first_fault, noted
@@ -202,11 +202,27 @@ def test_the_share_of_the_pass_through_needs_no_other_peer() -> None:
     assert "Kafka Streams" not in text
 
 
-def test_a_fenced_call_is_counted_in_bare_transactions_of_the_lowest_rate() -> None:
-    p50s = {(100, "pass-through"): 5.0, (1_000, "pass-through"): 10.0, (1_000, "ours"): 12.0, latency.FENCED_CALL: 18.0}
-    lines = latency.render({key: [{"p50": ms, "p99": 50.0}] for key, ms in p50s.items()}).splitlines()
-    assert lines[-2].endswith("| ours | 12 | 50 | 1.2 |")
-    assert lines[-1].endswith("| 18 | 50 | 3.6 |")
+def test_a_decision_is_compared_with_a_bare_transaction_and_with_the_better_kafka_streams() -> None:
+    p50s = {"pass-through": 10.0, "epochfence, 1 worker": 12.0, "Kafka Streams, 1 ms": 24.0, "Kafka Streams, 9 ms": 8.0}
+    measured = {(100, name): [{"p50": ms, "p99": 50.0}] for name, ms in p50s.items()}
+    assert "| epochfence, 1 worker | 12 | 50 | 1.2 |" in latency.render(measured)
+    assert "is 1.5 at 100 events/s" in latency.ratios_to_streams(measured)
+
+
+@pytest.mark.parametrize("error", [SystemExit("wrong decisions"), OSError("no space")])
+def test_a_failed_section_loses_no_other(error: BaseException, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(rounds: int, few: bool) -> str:
+        raise error
+
+    written: dict[str, str] = {}
+    good = Section(lambda rounds, few: f"after {len(written)}", 1)
+    monkeypatch.setattr("bench.__main__.SECTIONS", {"a": good, "b": Section(fail, 1), "c": good})
+    monkeypatch.setattr("bench.__main__.is_compiled", lambda: True)
+    monkeypatch.setattr("sys.argv", ["bench", "--write"])
+    monkeypatch.setattr(report, "write", written.__setitem__)
+    with pytest.raises(SystemExit, match=r"not measured: b$"):
+        main()
+    assert written == {"a": "after 0", "c": "after 1"}
 
 
 def test_rounds_that_differ_much_give_their_range_and_no_median() -> None:
@@ -222,7 +238,7 @@ def test_a_busy_machine_gives_cpu_time_and_no_rate() -> None:
     text = throughput.render(runs("epochfence", 50_000, busy_share=0.9) + runs("Kafka Streams", 25_000, busy_share=0.7))
     assert "| epochfence | 20 |" in text
     assert "CPU time is 0.50 times" in text
-    assert "Other programs used 80% of the cores" in text
+    assert "other load 80%" in text
     assert "warm" not in text
 
 
@@ -233,6 +249,9 @@ def test_a_busy_machine_gives_cpu_time_and_no_rate() -> None:
         ("rate small", 6.6, 6.4),
         ("latency p50", 17.4, 17.6),
         ("memory closed call", 11.4, 11.6),
+        ("function calls, windowed turn after 20 calls, with ids", 11.4, 11.6),
+        ("round trips, no call, with ids", 10, 11),
+        ("searches, resuming after 10 calls, with ids", 10, 11),
     ],
 )
 def test_the_guard_notices_what_is_worse_and_nothing_else(name: str, good: float, bad: float) -> None:
