@@ -172,7 +172,9 @@ class RunningTools:
             outcome, payload, why = await self._run_in_slot(function, run)
         except asyncio.CancelledError:
             # The planner is closed. This answer is the only sign that the tool may have had an effect.
-            log.warning("a tool was cancelled, so its outcome is unknown", tool=run.tool, call_id=run.call_id)
+            log.warning(
+                "a tool was cancelled or abandoned, so its outcome is unknown", tool=run.tool, call_id=run.call_id
+            )
             outcome = Outcome.UNKNOWN
             payload = None
             why = "stopped: its planner was closed"

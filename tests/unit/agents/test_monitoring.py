@@ -59,7 +59,11 @@ async def test_a_late_call_shows_in_the_health_of_each_replica(shop):
     ("options", "takes", "expected"),
     [
         ({}, 1, []),
-        ({}, 6, ["WARNING a call is given up", "INFO a given-up call has answered late", "INFO a call is undone"]),
+        (
+            {},
+            6,
+            ["WARNING a call is given up", "INFO an attempt of a given-up call has ended", "INFO a call is undone"],
+        ),
         ({"undo": None}, 6, ["WARNING a call is given up", "ERROR a call needs a person"]),
         ({"in_doubt": "finish"}, 4, ["INFO a call is finished"]),
         ({"in_doubt": "finish", "max_timeout": 3}, 6, ["WARNING a call is in doubt", "INFO a call is finished"]),
@@ -235,3 +239,18 @@ def test_help_shows_the_real_defaults_and_a_stated_default_counts_as_stated():
     silent, stated = (tool_of(fenced(undo=None, **options)(lambda: 1)) for options in ({}, {"settle": 10}))
     assert silent.settle_ms == stated.settle_ms == 10_000
     assert (silent.has_settle, stated.has_settle) == (False, True)
+
+
+@scene
+async def test_the_repeat_of_a_kept_call_does_not_count_as_escalated(shop):
+    registry = CollectorRegistry()
+    registry.register(FenceCollector())
+    agent = uuid4().hex
+    fence = await shop.open(add := shop.tool(undo=None, resource=None, before=None), name=agent)
+    await shop.ask(fence, add, "a", lands=1, step=1)
+    await asyncio.sleep(60)
+    async with shop.cluster.connect() as connection:
+        assert [step async for step in Operator(connection, "operator").keep(shop.ids[0])]
+    await shop.ask(fence, add, "a", lands=1, step=1)
+    labels = {"agent": agent, "tool": "add", "outcome": "kept"}
+    assert registry.get_sample_value("epochfence_agent_calls_total", labels) == 1

@@ -55,7 +55,7 @@ class Backlog:
         if has_changed:
             return _change_to(call, decision)
         if call.state is State.BEING_UNDONE and decision.event is EventType.RESULT and decision.dispatch is not None:
-            return Change("a given-up call has answered late")
+            return Change("an attempt of a given-up call has ended")
         return None
 
     def _new_call(self, decision: Decision) -> CallView | None:
@@ -81,7 +81,7 @@ def _change_to(call: CallView, decision: Decision) -> Change | None:
         if is_undo(call.call_id):
             return Change("a call is being rolled back")
         if decision.status is Status.COMMITTED:
-            return Change("a late effect is being undone", is_trouble=True)
+            return Change("a possible late effect is being undone", is_trouble=True)
         return Change("a call is given up", is_trouble=True, why=call.given_up_why)
     if call.closed_by is Closer.PERSON:
         return Change("an operator has resolved a call", why=call.state.value)

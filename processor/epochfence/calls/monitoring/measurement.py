@@ -7,10 +7,17 @@ from typing import NamedTuple
 from epochfence.calls.lifecycle import Call
 from epochfence.calls.request import Outcome
 from epochfence.calls.run_state import RunningCall
-from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Failed, UnderWay
+from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Failed, Kept, UnderWay
 
-OUTCOMES = ("done", "failed", "given_up", "in_doubt", "escalated", "cancelled", "error")
-_NAMES = {Committed: "done", Failed: "failed", UnderWay: "in_doubt", Escalated: "escalated", Cancelled: "cancelled"}
+OUTCOMES = ("done", "failed", "given_up", "in_doubt", "kept", "escalated", "cancelled", "error")
+_NAMES = {
+    Committed: "done",
+    Failed: "failed",
+    UnderWay: "in_doubt",
+    Kept: "kept",
+    Escalated: "escalated",
+    Cancelled: "cancelled",
+}
 
 
 class Measurement(NamedTuple):
