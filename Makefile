@@ -142,6 +142,9 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	@$(BIN)/python -m tests.support.replicas.holds
 	@$(BIN)/epochfence explore --seal
 	@$(BIN)/python -m tests.support.replicas
+	@for slots in 1 2; do for stop in crash operator; do \
+	  $(BIN)/python -m tests.support.replicas --slots $$slots --stop $$stop || exit; \
+	done; done
 	@$(BIN)/python -m tests.support.replicas.finishing
 	@for second in lagging new; do \
 	  $(BIN)/python -m tests.support.replicas --second $$second --stop crash || exit; \
@@ -149,6 +152,7 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	done
 	@$(BIN)/python -m tests.support.black_box
 	@$(BIN)/python -m tests.support.black_box --reused-ids
+	@$(BIN)/python -m tests.support.black_box --operator --seeds 1000
 
 seeds: setup ## Run the deterministic simulation with fault injection: 5,000 seeds in a few minutes (SEEDS=100)
 	@$(BIN)/python -m tests.support.seeded --seeds $(or $(SEEDS),5000)
@@ -165,6 +169,7 @@ chaos: compiled ## Run the chaos tests on real brokers, and write the table in t
 
 chaos-conversations: setup ## Run 7,000 agent conversations under faults, and compare the backend with what the models read: an hour
 	@$(BIN)/python -m tests.support.chaos.conversations --write
+	@$(BIN)/python -m tests.support.chaos.conversations.stall
 
 chaos-mutants: setup ## Check that the oracle of `make chaos` catches injected bugs: a few minutes
 	@$(BIN)/python -m tests.support.chaos.mutants --write

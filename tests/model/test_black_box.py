@@ -8,6 +8,7 @@ from tests.support.black_box.backend import Backend
 from tests.support.black_box.history import History
 from tests.support.black_box.plan import COMBINATIONS, Plan
 from tests.support.black_box.play import play, play_reused_ids
+from tests.support.replicas.small_pools import CHECKS_BEFORE_WAITING
 
 
 @pytest.mark.parametrize("first", range(0, 200, 20))
@@ -50,6 +51,17 @@ async def undoes_everything(backend, *_):
 def test_the_judge_notices(fault, kind):
     with fault:
         assert any(kind in dict(play(seed).faults) for seed in range(100))
+
+
+def test_an_operator_may_resolve_a_call_at_any_moment():
+    assert {seed: faults for seed in range(25) if (faults := play(seed, has_operator=True).faults)} == {}
+
+
+@pytest.mark.parametrize("function", CHECKS_BEFORE_WAITING)
+def test_the_judge_notices_a_check_before_the_wait(function):
+    with CHECKS_BEFORE_WAITING[function]():
+        faults = (dict(play(seed, has_operator=True).faults) for seed in range(300))
+        assert any(f"the {function} of" in each.get("started after it was resolved", "") for each in faults)
 
 
 def test_reused_ids_merge_no_requests():

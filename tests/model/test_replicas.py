@@ -10,8 +10,9 @@ import pytest
 from epochfence.calls.rollback.fact_loading import PlanLoader
 from tests.support.mutants.catalogue import LEDGER
 from tests.support.mutants.swap import in_place
-from tests.support.replicas.explore import STOPS, explore, play
+from tests.support.replicas.explore import OPERATOR, STOPS, explore, play
 from tests.support.replicas.scenes import SCENES
+from tests.support.replicas.small_pools import CHECKS_BEFORE_WAITING, small_pools
 
 EVERY = 7
 
@@ -30,6 +31,19 @@ def test_the_shop_holds_what_the_callers_were_told(scene, stop):
 @pytest.mark.parametrize("scene", ["plain-slow", "key-lost"])
 def test_a_replica_that_wakes_up_late_erases_no_retry(scene):
     assert list(broken(explore(scene, ["long pause"]))) == []
+
+
+@pytest.mark.parametrize("scene", ["crowd-of-undos", "crowd-of-retries", "nested", "rollback-in-flight"])
+@pytest.mark.parametrize(("stop", "slots"), [(OPERATOR, 1), (OPERATOR, 2), ("crash", 1)])
+def test_with_small_pools(scene, stop, slots):
+    with small_pools(slots):
+        assert list(broken(explore(scene, [stop], 23, first=5 * slots))) == []
+
+
+@pytest.mark.parametrize(("function", "scene"), [("undo", "crowd-of-undos"), ("tool", "crowd-of-retries")])
+def test_the_explorer_notices_a_check_before_the_wait(function, scene):
+    with small_pools(1), CHECKS_BEFORE_WAITING[function]():
+        assert any(f"the {function} of" in run for run in broken(explore(scene, [OPERATOR], 3)))
 
 
 def test_a_run_is_the_same_each_time():

@@ -4,6 +4,7 @@ import argparse
 import gc
 import sys
 from collections import Counter
+from functools import partial
 
 from tests.support.black_box.play import play, play_reused_ids
 
@@ -14,8 +15,9 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=5_000, help="the number of seeds")
     parser.add_argument("--show", type=int, metavar="SEED")
     parser.add_argument("--reused-ids", action="store_true", help="draw expiry, a second log and conflicting keys")
+    parser.add_argument("--operator", action="store_true", help="add a burst, slow undos and an operator")
     options = parser.parse_args()
-    scenario_of = play_reused_ids if options.reused_ids else play
+    scenario_of = play_reused_ids if options.reused_ids else partial(play, has_operator=options.operator)
     if options.show is not None:
         scenario = scenario_of(options.show)
         print(scenario.plan, *scenario.trace, *scenario.faults, sep="\n")

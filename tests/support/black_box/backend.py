@@ -70,8 +70,14 @@ class Backend:
     async def find(self, key):
         return next((record for record in self.records if record["key"] == key), None)
 
+    def has(self, call_id):
+        return any(record["call"] == call_id for record in self.records)
+
     async def read(self, row):
         return list(self.rows[row])
+
+    async def stall(self):
+        await asyncio.sleep(self._chance.choice([0, 2, TIMEOUT_S]))
 
     async def undo(self, row, key, before):
         """Write the old row back, or without one delete the records that have the key."""

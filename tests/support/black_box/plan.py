@@ -84,7 +84,7 @@ class Crash(NamedTuple):
 class Plan:
     """In a calm plan nothing fails, so every call must succeed."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, *, has_operator=False):
         self._chance = chance = random.Random(seed)
         self.seed = seed
         self._focus = chance.choice([None, "shared key", "duplicate", "nested", "crash"])
@@ -107,10 +107,20 @@ class Plan:
         self.is_impatient = chance.random() < 0.5
         """Whether the model also asks again if the fence's message forbids it."""
         self._sharpen()
-        self.undo_slots = chance.choice([1, 2, 64])
+        self.slots = chance.choice([1, 2, None])
         self.max_attempts = chance.choice([None, None, None, 1, 2])
         self.reads_back = not self.is_calm and chance.random() < 0.2
         """Whether a tool without a declared refusal may get a 404 after its write."""
+        self.has_operator = has_operator and not self.is_calm
+        if self.has_operator:
+            self._crowd()
+
+    def _crowd(self):
+        """Add a burst of calls on one replica, so that attempts and undos queue."""
+        self.slots = self.slots or 1
+        for name in "xyz":
+            turns = [Turn("step", self._chance.choice([0, 1, 4]), 0, [self._job(0)]), Turn("rollback", 2, 0)]
+            self.conversations[name] = turns[: self._chance.choice([1, 2])]
 
     def _options(self):
         likely = {"undo": True} | _LIKELY_OPTIONS.get(self._focus, {})

@@ -13,7 +13,6 @@ from unittest import mock
 
 from epochfence.agents import Fence, NotDone
 from epochfence.calls import UnknownConversationError
-from epochfence.calls.undoing import compensation
 from epochfence.clients.attention import with_all_clear
 from epochfence.testing import MemoryCluster
 from tests.support.black_box.backend import Backend
@@ -23,6 +22,8 @@ from tests.support.black_box.plan import Plan, Turn
 from tests.support.black_box.replica import Replica
 from tests.support.black_box.reused_ids import ReusedIds
 from tests.support.replicas.machines import Machine, MachinesLoop, outside
+from tests.support.replicas.on_call import OnCall
+from tests.support.replicas.small_pools import small_pools
 
 _PATIENCE_S = 2_000
 _REST_S = 300
@@ -34,10 +35,10 @@ class AbortError(Exception):
     """Ends a transaction."""
 
 
-def play(seed):
+def play(seed, *, has_operator=False):
     """The finished scenario, with its `faults` and its `trace`. The same for the same seed."""
-    plan = Plan(seed)
-    with mock.patch.object(compensation, "_UNDOS_OF_A_TOOL", plan.undo_slots):
+    plan = Plan(seed, has_operator=has_operator)
+    with small_pools(plan.slots):
         return _played(Scenario(plan), seed)
 
 
@@ -87,9 +88,12 @@ class Scenario:
     async def run(self):
         asyncio.get_running_loop().set_exception_handler(lambda _, said: self._fault("error", repr(said)))
         self.cluster = MemoryCluster(2)
+        self.on_call = OnCall(self.cluster, self._backend.has, self._note)
         try:
             async with self.cluster.connect():
                 self._tasks = [outside(self._supervise(slot)) for slot in range(2)]
+                if self.plan.has_operator:
+                    self._tasks.append(asyncio.create_task(self._operate()))
                 await asyncio.sleep(0.1)
                 async with asyncio.timeout(_PATIENCE_S):
                     await asyncio.gather(*map(self._converse, self._histories))
@@ -100,6 +104,7 @@ class Scenario:
                     history.held -= self._undone_by_id
                 alerts = await self._escalated_calls()
                 self.faults += Judge(self._backend.records, self._histories, alerts, self._outers).faults()
+                self.faults += [("started after it was resolved", start) for start in self.on_call.late_starts]
         except TimeoutError:
             self._fault("hang", "a conversation still waits")
         finally:
@@ -107,6 +112,14 @@ class Scenario:
             for machine in self._machines:
                 machine.stop_before(None, None)
                 machine.go_on()
+
+    async def _operate(self):
+        chance = random.Random(f"operator {self.plan.seed}")
+        for _ in range(5):
+            await asyncio.sleep(chance.choice([3, 10, 20]) * chance.random())
+            if call_ids := self.on_call.open_calls():
+                await self.on_call.resolve(chance.choice(call_ids))
+        await self.on_call.follow_up()
 
     # ---- replicas ---------------------------------------------------------------------------------------------------
 
@@ -125,7 +138,7 @@ class Scenario:
             await asyncio.sleep(crash.down_s)
 
     async def _live(self, slot, machine):
-        replica = Replica(machine, self.plan, self._backend, self._outers)
+        replica = Replica(machine, self.plan, self._backend, self._outers, self.on_call)
         on_attention = with_all_clear(self._open_alert, self._close_alert)
         async with (
             machine.connect(self.cluster) as connection,
@@ -143,8 +156,8 @@ class Scenario:
         self.alerts.pop(story.call_id, None)
 
     async def _escalated_calls(self):
-        """The calls with an open alert, and the calls within them."""
-        escalated = set(self.alerts.values())
+        """The calls that an operator has resolved or must resolve, and the calls within them."""
+        escalated = {*self.alerts.values(), *self.on_call.resolved}
 
         async def add_inner_calls(replica):
             calls = [call for name in self.plan.conversations for call in await replica.fence.calls_of(name)]
@@ -271,5 +284,5 @@ class Scenario:
         self._note(f"{history.name} gets the report: {report}")
         standing = {record["call"] for record in self._backend.records}
         for undone in report.undone:
-            if undone.call_id in standing:
+            if undone.call_id in standing and undone.call_id not in self.on_call.resolved:
                 self._fault("reported undone, but stands", undone.call_id)

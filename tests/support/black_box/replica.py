@@ -20,7 +20,7 @@ class DeclinedError(Exception):
 class Replica:
     """`outers` gets, for the call_id of each inner call, those of the calls that have got its outcome."""
 
-    def __init__(self, machine, plan, backend, outers):
+    def __init__(self, machine, plan, backend, outers, on_call):
         self.machine = machine
         self.fence = None
         self.futile_tries = Counter()
@@ -28,6 +28,7 @@ class Replica:
         self._plan = plan
         self._backend = backend
         self._outers = outers
+        self._on_call = on_call
         self.tools = [self._tool(number, options) for number, options in enumerate(plan.tools)]
 
     async def call(self, job):
@@ -50,7 +51,10 @@ class Replica:
             return await self._work(job, options)
 
         async def undo(call):
+            self._on_call.note_start("undo", call.run.call_id)
             await self._send(self._backend.undo, self._row(call.args["job"]), call.key, call.before)
+            if self._plan.has_operator:
+                await self._backend.stall()  # after the write: no operator can stop a request on its way
 
         async def lookup(call):
             return await self._send(self._backend.find, call.key)
@@ -77,6 +81,7 @@ class Replica:
 
     async def _work(self, job, options):
         call = this_call()
+        self._on_call.note_start("tool", call.call_id)
         loop = asyncio.get_running_loop()
         lands_by_s = loop.time() + TIMEOUT_S + SETTLE_S - _SLACK_S
         inner = await self._inner_calls(self._plan.jobs[job], call.call_id)

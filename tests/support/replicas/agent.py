@@ -11,14 +11,17 @@ _COMMON = {"timeout": TIMEOUT_S, "settle": SETTLE_S, "no_effect": SoldOutError}
 class Agent:
     """Each tool adds an item to a row of the shop, and returns its effects. No undo looks at an answer."""
 
-    def __init__(self, machine, shop):
-        async def add(row, item):
-            return [(item, await machine.request(f"shop: add {item}", lambda: shop.add(row, item)))]
+    def __init__(self, machine, shop, on_call):
+        async def add(row, item, key=None):
+            on_call.note_start("tool", this_call().call_id)
+            shop.items_of_calls[this_call().call_id] = item
+            return [(item, await machine.request(f"shop: add {item}", lambda: shop.add(row, item, key)))]
 
         async def read(args):
             return await machine.request(f"shop: read {args['row']}", lambda: shop.read(args["row"]))
 
         async def put_back(undo):
+            on_call.note_start("undo", undo.run.call_id)
             row = undo.args["row"]
             await machine.request(f"shop: undo {row}", lambda: shop.write(row, undo.before or []))
 
@@ -40,8 +43,7 @@ class Agent:
 
         @fenced(undo=put_back, key=lambda args: args["row"], idempotent=True, **_COMMON)
         async def charge(row: str, item: str) -> list[tuple[str, int]]:
-            key = this_call().idempotency_key
-            return [(item, await machine.request(f"shop: add {item}", lambda: shop.add(row, item, key)))]
+            return await add(row, item, this_call().idempotency_key)
 
         @fenced(undo=lambda undo: None, in_doubt="finish", idempotent=True, **_COMMON)
         async def order(row: str, item: str) -> list[tuple[str, int]]:
@@ -54,8 +56,12 @@ class Agent:
                 made = await change(row, "ribbon")
             return made + await add(row, item)
 
+        @fenced(undo=put_back, in_doubt="finish", idempotent=True, **_COMMON)
+        async def send(row: str, item: str) -> list[tuple[str, int]]:
+            return await add(row, item, this_call().idempotency_key)
+
         self._machine = machine
-        self._tools = {tool.__name__: tool for tool in (book, pay, change, bundle, charge, order, wrap)}
+        self._tools = {tool.__name__: tool for tool in (book, pay, change, bundle, charge, order, wrap, send)}
 
     @asynccontextmanager
     async def open(self, cluster):

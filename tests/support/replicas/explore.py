@@ -19,12 +19,15 @@ from epochfence.protocol.ledgers import ledger_answer
 from epochfence.testing import MemoryCluster
 from tests.support.replicas.agent import Agent
 from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
+from tests.support.replicas.on_call import OnCall
 from tests.support.replicas.scenes import SCENES, Told
 from tests.support.replicas.shop import Shop
 from tests.support.replicas.snapshots import snapshot_faults
 
 STOPS = {"crash": None, "pause": 2.0, "long pause": 90.0}
 """A pause of 2 s lets every request land within timeout + settle. A long pause breaks that condition of the promise."""
+OPERATOR = "operator"
+"""In place of a stop, an operator resolves all open calls. Nothing may start for them afterwards."""
 _RETRY_AFTER_S = 1.0
 _REST_S = 300
 _LONGEST_S = 30 * 3_600
@@ -55,6 +58,9 @@ class Played:
     @property
     def keeps_the_promise(self):
         """After a long pause a person may be asked. If the pause holds a write to the shop, nothing is promised."""
+        if self.stop == OPERATOR:
+            # A kept effect bars the undos of earlier calls on its resource, which are escalated.
+            return all(self.alarms and fault.startswith("the shop has") for fault in self.wrong)
         if self.stop != "long pause":
             return self.verdict == "right"
         return self.verdict != "wrong" or self.before.startswith(("shop: add", "shop: undo"))
@@ -93,8 +99,10 @@ class _Run:
         interval = 1 if self._is_new else 1_000
         self._name, self._stop, self._at, self._scene = name, stop, at, SCENES[name]
         self._cluster = MemoryCluster(2, parameters=Parameters(self._scene.retention_ms), snapshot_interval=interval)
-        self._shop, self._told = Shop(self._scene.moods), Told()
-        self._first, self._second = Machine("first", at, STOPS.get(stop)), Machine("second", lags=second == "lagging")
+        self._shop, self._told = Shop(self._scene.moods, self._scene.undo_s), Told()
+        self._on_call = OnCall(self._cluster, self._shop.has, self._shop.note)
+        stops_for_s = 0 if stop == OPERATOR else STOPS.get(stop)
+        self._first, self._second = Machine("first", at, stops_for_s), Machine("second", lags=second == "lagging")
         self._errors, self._story = [], []
         self._ends = asyncio.Event()
 
@@ -110,7 +118,9 @@ class _Run:
                 callers.append(second.start(self._call(self._scene.beside, other, second)))
             stopped = outside(first.stopped.wait())
             await asyncio.wait([callers[0], stopped], timeout=_LONGEST_S, return_when=asyncio.FIRST_COMPLETED)
-            if is_cut_off := not callers[0].done():
+            if self._stop == OPERATOR:
+                callers.append(outside(self._operate()))
+            if is_cut_off := not callers[0].done() and self._stop != OPERATOR:
                 await asyncio.sleep(_RETRY_AFTER_S)
             if self._is_new:
                 second = Machine("new")
@@ -126,6 +136,14 @@ class _Run:
             self._ends.set()
             return played
 
+    async def _operate(self):
+        await self._first.stopped.wait()
+        try:
+            await asyncio.gather(*map(self._on_call.resolve, self._on_call.open_calls()))
+            await self._on_call.follow_up()
+        except Exception as error:  # noqa: BLE001 - no operator expects it
+            self._errors.append(f"the operator got {error!r}")
+
     def _patience_s(self):
         return _LONGEST_S if self._name.startswith("forgotten") else 3 * _REST_S
 
@@ -140,7 +158,7 @@ class _Run:
         opened = asyncio.get_running_loop().create_future()
 
         async def live():
-            async with Agent(machine, self._shop).open(self._cluster) as agent:
+            async with Agent(machine, self._shop, self._on_call).open(self._cluster) as agent:
                 opened.set_result(agent)
                 await self._ends.wait()
 
@@ -159,8 +177,13 @@ class _Run:
         self._story.append(f"{asyncio.get_running_loop().time():.3f} a caller on the {machine.name} ends: {known}")
 
     def _judged(self, waiting):
-        told, world = self._told, self._shop.effects
-        known = {effect for effect in told.effects if effect[0] not in told.taken_back}
+        told = self._told
+        # The operator answers for these. A request may land after that word, and this shop's undo writes whole rows.
+        resolved = {self._shop.items_of_calls.get(call_id) for call_id in self._on_call.resolved}
+        world = {effect for effect in self._shop.effects if effect[0] not in resolved}
+        known = {effect for effect in told.effects if effect[0] not in told.taken_back | resolved}
+        reported = {self._shop.items_of_calls.get(call_id) for call_id in told.not_undone}
+        known |= {effect for effect in told.effects if effect[0] in reported - resolved}
         items = Counter(item for item, _ in world)
         wrong = [
             *(f"the shop has {effect}, and no caller knows it" for effect in sorted(world - known)),
@@ -168,6 +191,8 @@ class _Run:
             *(f"{item} has {items[item]} effects" for item in self._scene.once if items[item] > 1),
             *["a caller still waits"] * waiting,
             *self._errors,
+            *(f"{call_id} was not undone" for call_id in told.not_undone if not resolved),
+            *(f"{start} started after it was resolved" for start in self._on_call.late_starts),
             *(snapshot_faults(self._cluster) if self._is_new else ()),
             *map(str, self._cluster.prove().findings if self._stop in (None, "crash") else ()),
         ]

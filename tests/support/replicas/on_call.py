@@ -53,6 +53,13 @@ class OnCall:
                 self.resolved[_effect_of(call_id)] = decisions[-1]
                 self._note(f"an operator says {resolve.__name__} for {call_id}")
 
+    async def follow_up(self):
+        """A late answer escalates a resolved call again, because it has no epochs left."""
+        await asyncio.sleep(60)
+        for call_id in self.open_calls():
+            if _effect_of(call_id) in self.resolved and _record_of(self._cluster, call_id).may_stand:
+                await self.resolve(call_id)
+
     def note_start(self, function, call_id):
         """A late answer or a rollback after the operator's word asks for a new undo."""
         self._started.add(call_id)

@@ -21,7 +21,9 @@ class Told:
 
     effects: set = field(default_factory=set)
     taken_back: set = field(default_factory=set)
-    """Items that a rollback has reported as undone."""
+    """Items that a rollback has covered."""
+    not_undone: list = field(default_factory=list)
+    """The call_ids that its report has excepted."""
     has_first_answer: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -33,6 +35,7 @@ class Scene:
     retention_ms: int = 24 * HOUR_S * 1000
     once: tuple = ()
     """Items with a key, which may have one effect."""
+    undo_s: float = 0
 
 
 def insisting(tool, row, item, conversation="ada", after_s=0):
@@ -88,7 +91,7 @@ async def _three_calls(agent, told):
 
 async def _roll_back(agent, told):
     report = await agent.fence.rollback("trip")
-    assert not report.not_undone, str(report)
+    told.not_undone += [call.call_id for call in report.not_undone]
     told.taken_back.update(item for _, _, item in _TRIP)
 
 
@@ -144,6 +147,15 @@ async def retries_elsewhere(agent, told):
             told.effects.update(await agent.call("ada", 1, "book", "seat", "seat"))
 
 
+def crowd(tool):
+    """Three conversations call one tool at once. With small pools, their attempts and undos queue."""
+
+    async def caller(agent, told):
+        await asyncio.gather(*(insisting(tool, name, name, name)(agent, told) for name in "abc"))
+
+    return caller
+
+
 _BOOK, _CHANGE = insisting("book", "seat", "seat"), insisting("change", "order", "address")
 _RIVAL = insisting("change", "order", "gift", "bob", after_s=0.5)
 _RACER = insisting("change", "order", "gift", "bob")
@@ -174,6 +186,8 @@ SCENES = {
     "idempotent-hold": Scene(visa_for("spring", rolls_back=True), {"visa": ["busy"]}, visa_for("autumn", after_s=1)),
     "dead-inner-call": Scene(insisting("order", "stock", "lamp"), {"lamp": ["lost"]}),
     "inner-undo-under-outer": Scene(insisting("wrap", "parcel", "paper"), {"ribbon": ["lost"]}),
+    "crowd-of-undos": Scene(crowd("book"), {name: ["lost"] for name in "abc"}, undo_s=3),
+    "crowd-of-retries": Scene(crowd("send"), {"a": ["lost"], "b": ["busy"], "c": ["busy"]}),
     "transaction": Scene(in_transaction(fails=False)),
     "transaction-fails": Scene(in_transaction(fails=True)),
     "transaction-slow": Scene(in_transaction(fails=False), {"hotel": ["slow"]}),

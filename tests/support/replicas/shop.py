@@ -25,7 +25,9 @@ class Shop:
     - `closed`: every write of the first hour is refused
     """
 
-    def __init__(self, moods):
+    def __init__(self, moods, undo_s=0):
+        self._undo_s = undo_s
+        self.items_of_calls = {}
         self._moods = {item: list(some) for item, some in moods.items()}
         self._numbers = count(1)
         self._numbers_by_key = {}
@@ -37,7 +39,10 @@ class Shop:
     def effects(self):
         return {effect for row in self.rows.values() for effect in row}
 
-    def _note(self, what):
+    def has(self, call_id):
+        return any(item == self.items_of_calls.get(call_id) for item, _ in self.effects)
+
+    def note(self, what):
         self.story.append(f"{asyncio.get_running_loop().time():.3f} shop: {what}")
 
     async def add(self, row, item, key=None):
@@ -60,12 +65,14 @@ class Shop:
             return self._numbers_by_key[key]
         number = self._numbers_by_key[key] = next(self._numbers)
         self.rows[row] = [*self.rows.get(row, []), (item, number)]
-        self._note(f"{row} = {self.rows[row]}")
+        self.note(f"{row} = {self.rows[row]}")
         return number
 
     async def read(self, row):
         return self.rows.get(row, [])
 
     async def write(self, row, pairs):
+        if self._undo_s:
+            await asyncio.sleep(self._undo_s)
         self.rows[row] = [tuple(pair) for pair in pairs]
-        self._note(f"{row} = {self.rows[row]}, by an undo")
+        self.note(f"{row} = {self.rows[row]}, by an undo")

@@ -1,10 +1,14 @@
 """Small pools for tests in virtual time, where a coroutine stands for a tool in a thread."""
 
-from contextlib import contextmanager
+import asyncio
+from collections import defaultdict
+from contextlib import contextmanager, nullcontext
 from unittest import mock
 
-from epochfence.agents import fenced_call
+from epochfence.agents import fenced_call, undo_and_lookup
+from epochfence.calls.request import Services
 from epochfence.calls.undoing import compensation
+from epochfence.clients.undo_slots import UndoSlots
 from epochfence.system import bulkhead
 
 
@@ -20,3 +24,38 @@ def small_pools(size):
         mock.patch.object(fenced_call, "needs_thread", return_value=True),
     ):
         yield
+
+
+def _queued(real, queue_of):
+    locks = defaultdict(asyncio.Lock)
+
+    async def queued(*args):
+        async with locks[asyncio.get_running_loop(), queue_of(*args)]:
+            return await real(*args)
+
+    return queued
+
+
+@contextmanager
+def _undo_waits_last():
+    queued = _queued(undo_and_lookup.call_function, lambda function, _: function)
+    with (
+        mock.patch.object(UndoSlots, "take", return_value=nullcontext()),
+        mock.patch.object(undo_and_lookup, "call_function", queued),
+    ):
+        yield
+
+
+@contextmanager
+def _tool_waits_last():
+    queued = _queued(fenced_call.FencedCall._attempt, lambda call, *_: id(call.tool))
+    with (
+        mock.patch.object(Services, "request_slot", return_value=None),
+        mock.patch.object(fenced_call.FencedCall, "_attempt", queued),
+        mock.patch.object(fenced_call, "_require_wanted"),
+    ):
+        yield
+
+
+CHECKS_BEFORE_WAITING = {"undo": _undo_waits_last, "tool": _tool_waits_last}
+"""Mutants in which the queue lies between the last check and the function."""

@@ -7,9 +7,10 @@ import subprocess
 import tempfile
 import time
 import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -114,12 +115,18 @@ class Postgres:
 @contextmanager
 def provide() -> Iterator[Postgres]:
     """Start one, and end it. Its data goes with it. Fails, and never skips, where there is no PostgreSQL."""
+    with restartable() as start, start() as postgres:
+        yield postgres
+
+
+@contextmanager
+def restartable() -> Iterator[Callable[[], AbstractContextManager[Postgres]]]:
+    """A function that starts a server, each time with the same data and port."""
     with _directory() as directory:
         _run(
             "initdb", "-D", "data", "-U", "tester", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync", at=directory
         )
-        with _started(directory) as postgres:
-            yield postgres
+        yield partial(_started, directory, free_port())
 
 
 class Standby:
