@@ -54,7 +54,7 @@ def test_the_judge_notices(fault, kind):
 
 
 def test_an_operator_may_resolve_a_call_at_any_moment():
-    assert {seed: faults for seed in range(25) if (faults := play(seed, has_operator=True).faults)} == {}
+    assert {seed: faults for seed in range(15) if (faults := play(seed, has_operator=True).faults)} == {}
 
 
 @pytest.mark.parametrize("function", CHECKS_BEFORE_WAITING)

@@ -7,8 +7,8 @@
 
 The last two look into this process's view of the log. So they first wait until that view is current.
 
-A plain function also needs one of its tool's slots. A request holds no resource while it waits for a slot, and no slot
-while it waits for a call. So neither wait can spread to other tools.
+A plain function also needs one of its tool's slots. A request waits for that last, and keeps its place at its resources
+meanwhile. It holds no slot while it waits for a call, so a busy resource cannot use up the tool's slots.
 """
 
 import asyncio
@@ -84,7 +84,6 @@ class Waiting:
         self._slot = self._slot or self._services.request_slot(self._request, is_retry=False)
         if self._slot is None or self._slot.is_held:
             return free
-        self._turn.leave()
         if until_s is None:
             self.free_slot()
         else:

@@ -65,8 +65,8 @@ def _run_as_request(work: Callable[[], Value]) -> Value:
 
 _client_threads = Threads("epochfence-client")
 """For the clients' own blocking work: a journal, a view's database, a request to the cluster."""
-caller_threads = Threads("epochfence-caller")
-"""For the plain functions that a `ToolLoop` calls. A fenced one waits here for a thread of the tools."""
+digest_threads = Threads("epochfence-digest", max_threads=4)
+"""For the slow digests of secrets. Few, because each digest takes a core and 4 MiB."""
 callback_threads = UserThreads("epochfence-callback")
 """For undos, lookups, alert callbacks, and the plain functions that a `ToolLoop` calls."""
 
@@ -82,4 +82,4 @@ async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, *
 
 def is_client_pool(executor: object) -> bool:
     """Whether this is a pool of this module. No fenced tool runs in these."""
-    return any(executor is each.pool for each in (_client_threads, caller_threads, callback_threads))
+    return any(executor is each.pool for each in (_client_threads, digest_threads, callback_threads))

@@ -66,14 +66,21 @@ async def test_a_repeated_call_needs_no_slot_also_if_another_replica_makes_it_du
 
 
 @scene
-async def test_a_call_that_waits_for_a_slot_holds_no_resource(shop):
+async def test_a_call_that_waits_for_a_slot_is_not_overtaken_on_its_resource(shop):
     add, ship = shop.tool(), shop.tool(name="ship")
     fence = await shop.open(add, ship)
-    await shop.ask(fence, add, "hangs", takes=50)
-    waiting = await begun(shop.ask(fence, add, "a"))
+    calls = [await begun(shop.ask(fence, tool, row, takes=2)) for tool, row in [(add, "b"), (add, "a"), (ship, "a")]]
+    assert await asyncio.gather(*calls) == [1, 1, 2]
+
+
+@scene
+async def test_a_call_that_waits_for_its_resource_holds_no_slot(shop):
+    add, ship = shop.tool(), shop.tool(name="ship")
+    fence = await shop.open(add, ship)
+    calls = [await begun(shop.ask(fence, tool, "a", takes=2)) for tool in (ship, add)]
     async with asyncio.timeout(1):
-        assert await shop.ask(fence, ship, "a") == 1
-    await waiting
+        assert await shop.ask(fence, add, "b") == 1
+    await asyncio.gather(*calls)
 
 
 @pytest.mark.parametrize("ends_by", ["cancellation", "rollback", "rollback elsewhere"])

@@ -8,6 +8,7 @@ import pytest
 from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway
 from epochfence.errors import UsageError
 from tests.support.logs.shop import scene
+from tests.support.replicas.on_call import OnCall
 
 
 async def serve(shop, client, function, **limits):
@@ -66,6 +67,21 @@ async def test_a_free_slot_goes_to_the_tool_with_the_fewest(shop, client):
     await dispatch("mail", 1)
     await asyncio.sleep(100)
     assert shop.started == ["ship", "ship", "mail", "ship", "ship"]
+
+
+@pytest.mark.parametrize("client", [ToolGateway, Compensator])
+@scene
+async def test_a_call_that_is_resolved_in_the_queue_never_starts(shop, client):
+    async def slow(run):
+        shop.started.append(run.call_id)
+        await asyncio.sleep(5)
+
+    dispatch = await serve(shop, client, slow, concurrency_per_tool=1)
+    await dispatch("ship", 2)
+    (queued,) = shop.states().keys() - shop.started
+    await OnCall(shop.cluster, bool, print).resolve(queued)
+    await asyncio.sleep(100)
+    assert queued not in shop.started
 
 
 @scene

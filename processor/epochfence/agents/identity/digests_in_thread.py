@@ -17,10 +17,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.arguments import Given
 from epochfence.agents.values.classes import is_secret
 from epochfence.clients.bodies import NoBodyError
-from epochfence.system.threads import Threads
-
-_digest_threads = Threads("epochfence-digest", max_threads=4)
-"""Few, because each digest takes a core and 4 MiB."""
+from epochfence.system.threads import digest_threads
 
 
 @contextmanager
@@ -48,7 +45,7 @@ async def digests_in_thread(tool: FencedTool, name_in_log: str, arguments: dict[
             Given(tool, {name: value for name, value in arguments.items() if name != "self"}, name_in_log, asked=asked)
     except NoBodyError:
         return {}  # the call itself reports that
-    return {pair: await _digest_threads.start(partial(slow_digest, *pair)) for pair in needed}
+    return {pair: await digest_threads.start(partial(slow_digest, *pair)) for pair in needed}
 
 
 def _must_start_at_once(tool: FencedTool, site: call_sites.CallSite | None) -> bool:
