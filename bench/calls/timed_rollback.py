@@ -5,10 +5,10 @@ Its argument is the number of calls. It prints one line of JSON.
 
 import asyncio
 import json
-import resource
 import sys
 import tempfile
 import time
+from pathlib import Path
 
 from epochfence import Fence, fenced
 from epochfence.agents import Undo
@@ -35,7 +35,8 @@ async def measure(folder: str, calls: int) -> dict[str, float]:
         took_s = time.perf_counter() - before
         cpu_s = time.process_time() - cpu_before
     assert len(report.undone) == calls
-    peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+    status = Path("/proc/self/status").read_text()  # ru_maxrss would include the peak of the parent
+    peak_mib = int(status.partition("VmHWM:")[2].split()[0]) / 1024
     return {"calls": calls, "seconds": round(took_s, 2), "cpu_seconds": round(cpu_s, 2), "peak_mib": round(peak_mib)}
 
 
