@@ -3,6 +3,7 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,8 +12,9 @@ from epochfence.audit.archive import ClusterArchive
 from epochfence.audit.escalated_calls import CallsNeedingAPerson
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, connect
-from epochfence.clients.connections import kafka_feed
+from epochfence.clients.connections import kafka, kafka_feed
 from epochfence.settings import load_settings
+from epochfence.system import time_slices
 from tests.support.releases.earlier_version import environment_of, unpack_commit
 from tests.support.releases.replicas import Fleet, check_a_key_is_held, check_a_step_is_shared
 from tests.support.servers.corner import Corner, until
@@ -162,3 +164,42 @@ def test_records_that_do_not_count_at_the_end_of_the_log_block_no_call(corner):
             return await connection.committed_ends()
 
     assert asyncio.run(scene()) == {0: 5}
+
+
+def test_a_catch_up_lets_other_tasks_run(corner, monkeypatch):
+    monkeypatch.setattr(time_slices, "_SLICE_S", 0)
+    monkeypatch.setattr(time_slices, "time", SimpleNamespace(perf_counter=lambda: 0))
+    corner.send_nothing(1_500)
+    start(corner)
+    corner.wait_decided(1_500)
+    steps_of_turn = [0]
+
+    def count_calls(owner, name):
+        original = getattr(owner, name)
+
+        def counted(*arguments, **options):
+            steps_of_turn[-1] += 1
+            return original(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    count_calls(kafka, "decision_of")
+    count_calls(Compensator, "_read_back")
+
+    async def undo(run):
+        pytest.fail("nothing is to be undone")
+
+    async def catch_up():
+        async with (
+            connect(settings_of(corner)) as connection,
+            Compensator(connection, {"reserve": undo}, journal=MemoryJournal()) as compensator,
+            asyncio.timeout(60),
+        ):
+            while not compensator.is_caught_up:
+                if steps_of_turn[-1]:
+                    steps_of_turn.append(0)
+                await asyncio.sleep(0)
+
+    asyncio.run(catch_up())
+    assert sum(steps_of_turn) == 2 * 1_500
+    assert max(steps_of_turn) < 200

@@ -39,6 +39,7 @@ from epochfence.logger import Log
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Event
 from epochfence.system.asyncio_compat import timeout_at
+from epochfence.system.time_slices import map_chunks
 
 log = Log()
 
@@ -299,13 +300,13 @@ class DispatchLoop(ABC):
             try:
                 if is_first and self.skips_finished_calls and not self._needs_finished_calls():
                     batch = await reader_of(self._connection).open_work(positions, self._tool_prefix())
-                    self._take(batch)
+                    await self._take_in_slices(batch)
                     positions |= batch.next_offsets
                 self.has_skipped |= is_first and any(positions.values())
                 is_first = False
                 self._barrier.advance(Batch([], positions, caught_up=False))
                 async for batch in self._batches(positions):
-                    self._take(batch)
+                    await self._take_in_slices(batch)
                     positions |= batch.next_offsets
                     pauses = pauses_s()
                     if batch.caught_up or batch.decisions:
@@ -340,11 +341,21 @@ class DispatchLoop(ABC):
         positions |= moved
         return bool(moved)
 
-    def _take(self, batch: Batch) -> None:
-        """Update the open dispatches with a batch of decisions, and wake the tasks that wait for news."""
-        for committed in batch.decisions:
+    async def _take_in_slices(self, batch: Batch) -> None:
+        """Take a batch. During a catch-up no dispatch starts, so other tasks may run in the middle of it."""
+        if self._caught_up:
+            self._take_decisions(batch.decisions)
+        else:
+            await map_chunks(self._take_decisions, batch.decisions)
+        self._take(batch)
+
+    def _take_decisions(self, decisions: list[CommittedDecision]) -> None:
+        for committed in decisions:
             self._open.take(committed)
             self._read_back(committed)
+
+    def _take(self, batch: Batch) -> None:
+        """Move the positions past a batch whose decisions are taken, and wake the tasks that wait for news."""
         self._open.read_up_to(batch.next_offsets)
         self._barrier.advance(batch)
         if self._open.has_fresh or self._queue or batch.caught_up != self._caught_up:
