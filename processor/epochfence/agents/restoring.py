@@ -171,6 +171,7 @@ def _reading(fence: Fence, history: History, restore: Restore) -> Callable[[], A
         _HistoryAnswers(history).take,
         history.turn,
         has_open_calls=bool(history.unanswered),
+        answered_ids={tool_call_id for tool_call_id, _ in _answers_of(history)},
         answers_to=history.answers_to,
         stopped=fence._core.steps.stopped,
         begins_run=history.begins_run,

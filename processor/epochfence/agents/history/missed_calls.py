@@ -179,6 +179,7 @@ class MissedCallsReader:
         turn: Turn | None,
         *,
         has_open_calls: bool = False,
+        answered_ids: Container[str | None] = (),
         answers_to: AnswersTo | None = None,
         stopped: Container[str] = (),
         begins_run: bool = False,
@@ -204,7 +205,7 @@ class MissedCallsReader:
             requests = await turns.texts.of_unended_turns(requests, head)
             closed = await closed_by_application(self.calls.log, requests, answers_to)
         is_lost = _test_for_lost([], is_known, (), closed)
-        if start != bookmark and any(not isinstance(numbered.entry, ledgers.TurnMark) for numbered in entries):
+        if start != bookmark and any(_tool_call_id_of(numbered.entry) in answered_ids for numbered in entries):
             await self._match_answers_before(start, conversation, head, is_lost)
         unseen = await self._unseen(conversation, start, is_lost, head)
         _tell_undos(unseen, lambda seen: seen.call.call_id in closed or turns.is_undone_since_stored(seen))
@@ -326,6 +327,13 @@ class MissedCallsReader:
 
 
 # ---- which calls ----------------------------------------------------------------------------------------------------
+
+
+def _tool_call_id_of(entry: ledgers.ConversationEntry) -> str | None:
+    """The id of the outermost call of a model around a request."""
+    if isinstance(entry, ledgers.CallRequested | ledgers.CallTold) and entry.note and entry.note.get("path"):
+        return str(entry.note["path"][0][1])
+    return None
 
 
 def _tell_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:

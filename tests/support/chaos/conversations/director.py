@@ -132,7 +132,10 @@ class Director:
         return await asyncio.gather(*begun)
 
     async def _converse(self, number: int) -> Transcript:
-        transcript, chance = Transcript(f"c{number}"), random.Random(f"{self._plan.seed} {number}")
+        transcript, chance = (
+            Transcript(f"c{number}", has_ids=number % 2 == 1),
+            random.Random(f"{self._plan.seed} {number}"),
+        )
         framework, items = self._plan.frameworks[number % len(self._plan.frameworks)], count(1)
 
         def wish() -> tuple[str, str, str]:
@@ -165,6 +168,8 @@ class Director:
         if counts["turns"] % self._plan.kill_every == 0:
             self._kill_is_due.set()
         order = {"framework": framework, "conversation": transcript.name, "said": WISHES + json.dumps(wishes)}
+        order["ids"] = {"turn": transcript.turns + 1, "after": transcript.turns or None} if transcript.has_ids else {}
+        transcript.turns += 1
         for tries in range(_TRIES):
             with suppress(ConnectionError):
                 transcript.read = await self._order(do="turn", seed=str(self._plan.seed), tries=tries, **order)

@@ -29,6 +29,8 @@ class Transcript:
     rolled_back_to: int = 0
     mails: list[str] = field(default_factory=list)
     """The items that the user has asked to mail since the last rollback."""
+    turns: int = 0
+    has_ids: bool = False
 
 
 def _is_part(item: str, whole: str) -> bool:

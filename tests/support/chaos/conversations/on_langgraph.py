@@ -39,9 +39,9 @@ class Clerk:
         self._folder = folder
         self._agent = create_agent(_Scripted(), list(map(tool, tools)), middleware=[FenceMiddleware(fence, **options)])
 
-    async def turn(self, conversation: str, said: str, model: Model, *, is_retry: bool) -> None:
+    async def turn(self, conversation: str, said: str, model: Model, ids: dict, *, is_retry: bool) -> None:
         _MODEL.set(model)
-        config = {"configurable": {"thread_id": conversation}}
+        config = {"configurable": {"thread_id": conversation, **ids}}
         async with aiosqlite.connect(self._folder / conversation) as database:
             await database.execute("PRAGMA synchronous = OFF")  # only processes are killed, not the machine
             agent = self._agent.copy({"checkpointer": AsyncSqliteSaver(database)})

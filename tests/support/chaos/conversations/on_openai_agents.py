@@ -37,8 +37,8 @@ class Clerk:
         self._fence, self._folder, self._options = fence, folder, options
         self._tools = [fenced_tool(one if fence.tool_of(one) else agents.function_tool(one), fence) for one in tools]
 
-    async def turn(self, conversation: str, said: str, model: Model, *, is_retry: bool) -> None:
+    async def turn(self, conversation: str, said: str, model: Model, ids: dict, *, is_retry: bool) -> None:
         agent = agents.Agent("clerk", model=_Scripted(model), tools=self._tools)
         with closing(agents.SQLiteSession(conversation, self._folder / conversation)) as session:
-            config = fenced_run(self._fence, conversation, session=session, **self._options)
+            config = fenced_run(self._fence, conversation, session=session, **ids, **self._options)
             await agents.Runner.run(agent, said, session=session, run_config=config, max_turns=20)

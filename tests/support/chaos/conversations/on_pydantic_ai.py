@@ -26,11 +26,11 @@ class Clerk:
         self._folder = folder
         self._agent = Agent(tools=tools, capabilities=[FenceCapability(fence, **options)])
 
-    async def turn(self, conversation: str, said: str, model: Model, *, is_retry: bool) -> None:
+    async def turn(self, conversation: str, said: str, model: Model, ids: dict, *, is_retry: bool) -> None:
         stored, new = self._folder / conversation, self._folder / f"{conversation}.new"
         history = ModelMessagesTypeAdapter.validate_json(stored.read_bytes()) if stored.exists() else None
         ended = await self._agent.run(
-            said, model=_scripted(model), message_history=history, conversation_id=conversation
+            said, model=_scripted(model), message_history=history, conversation_id=conversation, metadata=ids
         )
         new.write_bytes(ended.all_messages_json())
         new.replace(stored)

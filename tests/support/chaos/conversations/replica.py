@@ -58,9 +58,9 @@ class Replica:
         except Exception:  # noqa: BLE001 - the director reports it
             self._say(number=number, error=traceback.format_exc())
 
-    async def turn(self, framework: str, conversation: str, said: str, seed: str, tries: int) -> list[str]:
+    async def turn(self, framework: str, conversation: str, said: str, seed: str, tries: int, ids: dict) -> list[str]:
         model = Model(f"{seed} {said} {tries}")
-        await self._clerks[framework].turn(conversation, said, model, is_retry=tries > 0)
+        await self._clerks[framework].turn(conversation, said, model, ids, is_retry=tries > 0)
         return model.read
 
     async def rollback(self, conversation: str) -> str:
