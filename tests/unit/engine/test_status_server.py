@@ -116,7 +116,7 @@ def test_every_metric_has_the_prefix_and_says_what_it_is(server: StatusServer) -
     assert all(name.startswith("epochfence_") for name in ours)
     assert "epochfence_aborted_transactions_total" in ours
     assert samples(server.port)["epochfence_build_info"]
-    page = (Path(__file__).parents[3] / "docs/guides/operate.md").read_text("utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/metrics.md").read_text("utf-8")
     assert ours == set(re.findall(r"`(epochfence_\w+)", page))
 
 
