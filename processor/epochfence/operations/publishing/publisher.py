@@ -109,20 +109,23 @@ def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopp
 
 
 class _EventHistory:
-    """Wraps a KafkaHistory. The wheel has that as compiled code, from which Python cannot inherit."""
+    """Wraps a KafkaHistory. The wheel has that as compiled code, from which Python cannot inherit.
+
+    A missing permission makes the publisher wait, because its records would lack the labels.
+    """
 
     def __init__(self, history: KafkaHistory) -> None:
         self._history = history
 
     def bounds(self, topic: str) -> Bounds:
         """The first offset of a topic, and the offset after its last record."""
-        return self._history.bounds(topic)
+        try:
+            return self._history.bounds(topic)
+        except AccessError as error:
+            raise ClusterError(str(error)) from None
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """The records from offset `start` to before `end`.
-
-        A missing permission makes the publisher wait, because its records would lack the labels.
-        """
+        """The records from offset `start` to before `end`."""
         try:
             yield from self._history.read(topic, start, end)
         except AccessError as error:
