@@ -1,0 +1,186 @@
+"""The manifests' pods on a broker with TLS and ACLs, with the manual's consumers and a real Prometheus."""
+
+import asyncio
+import json
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack, closing, contextmanager
+from urllib.parse import quote
+
+import pytest
+import yaml
+from confluent_kafka import Consumer
+from prometheus_client import CollectorRegistry, start_http_server
+
+from epochfence.agents import Fence, fenced
+from epochfence.agents.metrics import FenceCollector
+from epochfence.clients import connect
+from epochfence.clients.confluent import SealedConsumer, consumer_config
+from epochfence.log.kafka.acls_by_role import Right
+from tests.support.processes import tutorial
+from tests.support.processes.status import asked, get, samples
+from tests.support.processes.verbs import ROOT, environment
+from tests.support.servers import secure
+from tests.support.servers.cluster import cannot, free_port_pair
+from tests.support.servers.corner import until
+from tests.support.servers.pods import WORKLOADS, Pod, config_maps_and_secrets
+
+pytestmark = pytest.mark.integration
+
+MONITORING = ROOT / "docker/monitoring"
+ALERTS = ROOT / "examples/alerts.yaml"
+RULES = {rule["alert"]: rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]}
+ONLY_IN_AN_INCIDENT = {"epochfence_calls_needing_a_person", "epochfence_open_transaction_seconds"}
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    with secure.provide(tmp_path_factory.mktemp("secure")) as broker:
+        yield broker
+
+
+@pytest.fixture(scope="module")
+def pods(broker, tmp_path_factory):
+    """The processors, and then the publisher. All have passed their probes."""
+    stored = config_maps_and_secrets(broker)
+    directory = tmp_path_factory.mktemp("pods")
+    with Pod("epochfence-topics", 0, stored, directory) as job:
+        job.process.wait(120)
+    with ExitStack() as stack:
+        pods = [
+            stack.enter_context(Pod(name, number, stored, directory))
+            for name, workload in WORKLOADS.items()
+            for number in range(workload.get("replicas", 0))
+        ]
+        probes = ("startup", "liveness", "readiness")
+        until(lambda: all(pod.passes(probe) for pod in pods for probe in probes), "all probes pass", 120)
+        yield pods
+
+
+def produce_as_the_readme(broker, call_id):
+    program = tutorial.blocks(tutorial.README_ON_KAFKA, "python")[0].replace("order-7", call_id)
+    subprocess.run([sys.executable, "-c", program], cwd=broker.folder("planner"), env=environment(), check=True)
+
+
+def program(name):
+    return shutil.which(name) or cannot(f"{name} is not installed")
+
+
+def test_the_processors_share_the_partitions(pods):
+    until(lambda: [len(asked(pod.port, "/ready")[1]["partitions"]) for pod in pods[:-1]] == [2, 2], "two each", 60)
+
+
+def test_each_group_of_the_manual_reads_and_commits_with_the_printed_acls(broker, pods):
+    produce_as_the_readme(broker, "order-7")
+    manual = "".join(page.read_text("utf-8") for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")))
+    groups = set(re.findall(r'(?:consumer_config\("|console-consumer .*--group )([\w.-]+)', manual))
+    assert len(groups) >= 6
+    for group in groups:
+        settings = broker.settings("consumer" if "outcomes" in group else "reader")
+        with closing(Consumer(consumer_config(group, settings))) as consumer:
+            if "outcomes" in group:
+                consumer.subscribe(["epochfence.outcomes"])
+                message = consumer.poll(60)
+                assert message.error() is None
+                assert consumer.commit(message, asynchronous=False)[0].error is None
+                assert list(consumer.list_topics(timeout=30).topics) == ["epochfence.outcomes"]
+            else:
+                decisions = SealedConsumer(consumer, settings)
+                assert decisions.poll(60)
+                assert decisions.commit()
+
+
+def test_a_publisher_that_cannot_read_events_lags_and_is_live_but_not_ready(broker, pods):
+    publisher = pods[-1]
+
+    def lag():
+        return sum(samples(publisher.port).get("epochfence_publisher_lag_records", {}).values())
+
+    with broker.without("publisher", Right("topic", "epochfence.tool-calls", "READ")):
+        produce_as_the_readme(broker, "order-8")
+        until(lambda: lag() > 0 and not publisher.passes("readiness"), "the failure shows", 90)
+        assert publisher.passes("liveness")
+    until(lambda: lag() == 0 and publisher.passes("readiness"), "it has caught up", 90)
+
+
+@contextmanager
+def prometheus(ports_by_job, folder):
+    """Prometheus with Compose's config, but local targets. Gives a function that tells whether a query has data."""
+    config = yaml.safe_load((MONITORING / "prometheus.yaml").read_text())
+    config["global"]["scrape_interval"] = "1s"
+    for job in config["scrape_configs"]:
+        job["static_configs"] = [{"targets": [f"127.0.0.1:{port}" for port in ports_by_job[job["job_name"]]]}]
+    (folder / "prometheus.yaml").write_text(yaml.safe_dump(config))
+    shutil.copy(ALERTS, folder)
+    port = free_port_pair()
+
+    def has_data(query):
+        status, answer = asked(port, "/api/v1/query?query=" + quote(query.replace("$__rate_interval", "1m")))
+        assert status == 200, answer
+        return any(series["value"][1] != "NaN" for series in answer["data"]["result"])
+
+    options = ["--config.file=prometheus.yaml", "--storage.tsdb.path=data", f"--web.listen-address=127.0.0.1:{port}"]
+    with subprocess.Popen([program("prometheus"), *options], cwd=folder) as process:
+        try:
+            until(lambda: get(port, "/-/ready")[0] == 200, "Prometheus is ready", 60)
+            groups = asked(port, "/api/v1/rules")[1]["data"]["groups"]
+            assert {rule["name"] for group in groups for rule in group["rules"]} == RULES.keys()
+            yield has_data
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def agent_port():
+    registry = CollectorRegistry()
+    registry.register(FenceCollector())
+    server, _ = start_http_server(0, "127.0.0.1", registry)
+    with server:
+        yield server.server_port
+        server.shutdown()
+
+
+def test_each_query_of_the_dashboard_and_each_metric_of_the_alerts_has_data(broker, pods, agent_port, tmp_path):
+    panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
+    empty = {target["expr"] for panel in panels for target in panel.get("targets", [])}
+    empty |= {name for rule in RULES.values() for name in re.findall(r"epochfence_\w+", rule["expr"])}
+    empty -= ONLY_IN_AN_INCIDENT
+
+    @fenced(undo=lambda undo: None, timeout=60)
+    async def book(seat: int) -> str:
+        return "booked"
+
+    async def book_until_all_have_data(has_data):
+        async with connect(broker.settings("agent")) as log, Fence.open([book], connection=log) as fence:
+            for seat in range(180):
+                with fence.step(f"trip-{seat}", step=1, tool_call_id="a"):
+                    await book(seat)
+                empty.difference_update(await asyncio.to_thread(list, filter(has_data, empty)))
+                if not empty:
+                    return
+                await asyncio.sleep(0.5)
+
+    *processors, publisher = (pod.port for pod in pods)
+    ports = {"epochfence": processors, "epochfence-publisher": [publisher], "epochfence-agents": [agent_port]}
+    with prometheus(ports, tmp_path) as has_data:
+        asyncio.run(book_until_all_have_data(has_data))
+    assert empty == set()
+
+
+@pytest.mark.parametrize(
+    ("lag_each_minute", "firing"),
+    [("2x20", []), ("2x16 90 150 2 2", []), ("0+60x20", ["Lag"]), ("2x5 stale", ["Away"]), ("_x20", [])],
+    ids=["healthy", "short outage", "stuck", "gone", "never run"],
+)
+def test_the_publishers_alerts(lag_each_minute, firing, tmp_path):
+    series = {"series": 'epochfence_publisher_lag_seconds{job="epochfence-publisher"}', "values": lag_each_minute}
+    check = {
+        "expr": 'count by (alertname) (ALERTS{alertstate="firing", alertname=~"EpochfencePublisher.*"})',
+        "eval_time": "18m",
+        "exp_samples": [{"labels": f'{{alertname="EpochfencePublisher{name}"}}', "value": 1} for name in firing],
+    }
+    case = {"interval": "1m", "input_series": [series], "promql_expr_test": [check]}
+    (tmp_path / "case.yaml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": [case]}))
+    subprocess.run([program("promtool"), "test", "rules", tmp_path / "case.yaml"], check=True)
