@@ -132,3 +132,11 @@ groups:
         annotations:
           summary: "A replica of {{ $labels.agent }} is not ready for fenced calls."
           command: epochfence doctor
+
+      # An undo that hangs is escalated only after hours. Each replica reports the same value.
+      - alert: EpochfenceUndoPending
+        expr: max by (agent, tool) (epochfence_agent_oldest_pending_undo_age_seconds) > 900
+        labels: {severity: page}
+        annotations:
+          summary: "An undo of {{ $labels.tool }} in {{ $labels.agent }} has been pending for over 15 minutes."
+          command: epochfence table --standing
