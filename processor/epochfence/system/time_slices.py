@@ -1,7 +1,6 @@
-"""Divides long work in the application's event loop, so that its other tasks and threads keep running."""
+"""Divides long work in the application's event loop, so that its other tasks keep running."""
 
 import asyncio
-import select
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -11,7 +10,6 @@ Result = TypeVar("Result")
 
 _CHUNK = 32
 _SLICE_S = 0.0003
-_HANDOVER_S = 0.00001
 
 
 async def map_chunks(function: Callable[[list[Item]], Result], items: list[Item]) -> list[Result]:
@@ -37,10 +35,7 @@ async def map_items(function: Callable[[Item], Result], items: list[Item]) -> li
 
 
 async def _pause() -> float:
-    """Let other threads and tasks run. Returns the seconds that this took."""
+    """Let other tasks run. Returns the seconds that this took."""
     began_s = time.perf_counter()
-    # A loop with ready tasks retakes the GIL before a waiting thread has woken up, so this waits some microseconds.
-    # Development servers that detect blocking calls would raise an error for `time.sleep`.
-    select.select([], [], [], _HANDOVER_S)
     await asyncio.sleep(0)
     return time.perf_counter() - began_s
