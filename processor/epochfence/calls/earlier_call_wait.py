@@ -133,7 +133,7 @@ class Waiting:
 
     async def _equal_call_in_the_way(self, call_id: str) -> str | None:
         """The call_id of another call with the same target that this call must wait for, or None."""
-        target = target_of(self._request.tool, self._request.arguments)
+        target = target_of(self._request.tool, self._request.arguments, self._request.target)
         if target is not None or self._request.tool.finishes:
             await self._until_current()
         for other in self._unfinished.with_target(target):

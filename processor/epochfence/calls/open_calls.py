@@ -30,11 +30,11 @@ Target = tuple[str, bytes]
 """A tool and the digest of its arguments. The undo of a call may remove the effect of a call with the same target."""
 
 
-def target_of(tool: Tool, arguments: bytes | None) -> Target | None:
-    """The target of a call, or None if no undo of it can meet another call."""
+def target_of(tool: Tool, arguments: bytes | None, known: bytes | None = None) -> Target | None:
+    """The target of a call, or None if no undo of it can meet another call. `known`: its value of `Tool.target`."""
     named = None
     if tool.undo is not None:
-        named = tool.target(arguments or b"")
+        named = known or tool.target(arguments or b"")
     if named is None:
         return None
     return as_target(tool, named)
