@@ -1,14 +1,12 @@
 """Seeded chats with Stop, Edit, Regenerate, resends and kills. google_adk_scenes.py has them for ADK."""
 
-import os
-
 import pytest
 
 from tests.support.frameworks import chat_buttons, require
 from tests.support.frameworks.neutral_chats import IN_THIS_ENVIRONMENT
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("EPOCHFENCE_CHAT_SEEDS", "12"))))
+@pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("has_ids", [True, False], ids=["ids", "texts"])
 @pytest.mark.parametrize("framework", IN_THIS_ENVIRONMENT)
 def test_the_effects_are_those_that_the_user_has_kept(framework, has_ids, seed):

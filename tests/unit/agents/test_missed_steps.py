@@ -38,7 +38,7 @@ async def test_the_next_process_is_told_unless_the_fence_has_closed_well(shop, f
     for answered_ids in ([], ["a"]):
         messages = [{"content": "hello"}]
         names = {"conversation": "trip", "bookmark": None, "answered_ids": answered_ids, "messages": messages}
-        await run_block("**Any other message format.**", fence=fence, **names)
+        await run_block("## Any other message format", fence=fence, **names)
         assert (DONE in messages[0]["content"]) == (not answered_ids)
 
 
