@@ -36,7 +36,10 @@ _FIXES: Final[dict[str, str]] = {
         "a SUCCESS needs a payload"
     ),
     Reason.OVERSIZED: "send a reference instead of the body, or raise max_body_bytes on the processor",
-    Reason.EXPIRED: "set occurred_at_ms to the present time in ms and check the sender's clock, or raise retention_ms",
+    Reason.EXPIRED: (
+        "for a new call, set occurred_at_ms to the present time in ms and check the sender's clock, or raise "
+        "retention_ms. A redelivered call must keep its time, or it would run twice"
+    ),
     Reason.WRONG_INCARNATION: "copy the incarnation from the dispatch, and send the answer to the dispatch's log",
     Reason.FUTURE_EPOCH: "copy the epoch from the dispatch",
     Reason.WRONG_SPEAKER: "answer a CALL dispatch in `results`, and a COMPENSATE dispatch in `compensations`",
