@@ -64,36 +64,39 @@ class Broken:
 
 def refused_decisions(corner: Corner, make: Make) -> None:
     """The cluster refuses decisions while other partitions have fetched records"""
-    _refused("decisions", corner, make)
+    somebody, processor = corner.transactional("somebody"), make(slot="main")
+    somebody.begin_transaction()
+    somebody.produce(corner.prefix + "results", b"taken back", b"1", 1)
+    assert somebody.flush(30) == 0
+    corner.send(builders.timeout(1, call_id=corner.call_id_in(1, "fetched and held")))
+    corner.send(builders.call(call_id=corner.call_id_in(1, "decided"), occurred_at_ms=2**50))
+    processor.start()
+    corner.wait_decided(1, processor)
+    corner.alter("decisions", "max.message.bytes", "100")
+    corner.send(builders.call(call_id=corner.call_id_in(0, "refused"), occurred_at_ms=2**50))
+    until(lambda: _aborts(processor) > 0, "it aborts")
+    corner.alter("decisions", "max.message.bytes", "8388608")
+    somebody.abort_transaction(30)
+    _decides_what_it_can(corner, processor, 3)
+
+
+def _aborts(processor: RunningProcessor) -> int:
+    return processor.stderr.read_text("utf-8").count("deciding again from the last commit")
 
 
 def refused_table(corner: Corner, make: Make) -> None:
     """The cluster refuses records of the epoch table, so transactions are aborted"""
-    _refused("epoch-table", corner, make)
-
-
-def _refused(topic: str, corner: Corner, make: Make) -> None:
     load, processor = corner.load(seed=4), make(slot="main")
     processor.start()
     processor.wait_ready()
     # One that does not know what became of an abort leaves, at any moment, and a new start settles it.
     keeper = Keeper(processor)
-    aborts = lambda: processor.stderr.read_text("utf-8").count("deciding again from the last commit")  # noqa: E731
-    somebody = corner.transactional("somebody")
-
-    def waits() -> bool:
-        """Hide results of one partition, so that the timeouts that it has fetched are not decided."""
-        somebody.produce(corner.prefix + "results", b"taken back", b"1", 1)
-        return somebody.flush(30) == 0
-
     with pouring(load, new_calls=12, pause_s=0.01):
         for _ in range(ROUNDS):
-            before, ends = aborts(), len(keeper.ends)
-            somebody.begin_transaction()
-            corner.alter(topic, "max.message.bytes", "100")
-            until(lambda b=before, e=ends: waits() and (aborts() > b + 2 or len(keeper.ends) > e), "it aborts", 90.0)  # type: ignore[misc]
-            somebody.abort_transaction(30)
-            corner.alter(topic, "max.message.bytes", "8388608")
+            before, ends = _aborts(processor), len(keeper.ends)
+            corner.alter("epoch-table", "max.message.bytes", "100")
+            until(lambda b=before, e=ends: _aborts(processor) > b + 2 or len(keeper.ends) > e, "it aborts", 90.0)  # type: ignore[misc]
+            corner.alter("epoch-table", "max.message.bytes", "8388608")
             _decides_what_it_can(corner, None, corner.decided() + 200)
     _decides_what_it_can(corner, None, load.total)
     keeper.release()
