@@ -1,6 +1,7 @@
 """The arguments and answers of `ToolLoop`."""
 
 import asyncio
+from collections.abc import Iterable
 from datetime import date
 from decimal import Decimal
 from typing import Annotated, Literal
@@ -21,6 +22,10 @@ class Guest(BaseModel, strict=True):
     password: SecretStr
 
 
+class Unfinished(BaseModel):
+    part: "ForTypeCheckers"  # noqa: F821
+
+
 async def call(fence, tool, arguments, response_id="r", **options):
     loop = ToolLoop(fence, "trip", [{"role": "user", "content": "Please"}], {"tool": tool}, **options)
     return await loop.call("tool", arguments, response_id=response_id, tool_call_id="a")
@@ -35,6 +40,8 @@ async def call(fence, tool, arguments, response_id="r", **options):
         (int, "12A", True, REFUSED),
         (float, 5, None, 5),
         (list[str] | None, [1], None, [1]),
+        (Iterable[int], [1], None, [1]),
+        (Unfinished, {"part": 1}, None, {"part": 1}),
         (date, None, True, None),
         ("Undefined", 1, True, 1),
         (Seats, 1, True, 1),

@@ -5,7 +5,7 @@ it as it was sent, because the tool may handle it.
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from inspect import Parameter
@@ -65,7 +65,7 @@ def _is_plain(annotation: Any) -> bool:
 
 
 def _converted(name: str, annotation: Any, value: Any) -> Any:
-    from pydantic import ValidationError  # slow to import
+    from pydantic import PydanticUserError, ValidationError  # slow to import
 
     try:
         validator = _cached_validator(annotation)
@@ -74,7 +74,10 @@ def _converted(name: str, annotation: Any, value: Any) -> Any:
     if validator is None:
         return value
     try:
-        return validator.validate_python(value)
+        converted = validator.validate_python(value)
+        return list(converted) if isinstance(converted, Iterator) else converted  # an Iterable is validated lazily
+    except PydanticUserError:  # a field's class is not defined at run time
+        return value
     except ValidationError as error:
         mistakes = [f"{'.'.join(map(str, (name, *each['loc'])))}: {each['msg']}" for each in error.errors()]
     with suppress(ValidationError, TypeError):
