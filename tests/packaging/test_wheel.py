@@ -55,6 +55,7 @@ OF_AN_EXTRA = {
     "agents.google_adk": "google",
     "agents.langchain": "langchain_core",
     "agents.history.langchain_messages": "langchain_core",
+    "agents.history.langgraph_streams": "langchain_core",
     "agents.mcp": "mcp",
     "agents.mcp_versions": "mcp",
     "agents.openai_agents": "agents",
