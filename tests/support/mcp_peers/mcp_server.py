@@ -18,6 +18,7 @@ from typing import Any
 
 FOLDER = Path(sys.argv[1]) if __name__ == "__main__" else Path()
 _writing = threading.Lock()
+_booking = threading.Lock()
 _answers: dict[str, Any] = {}
 _calls: list[threading.Thread] = []
 _POLL_S = 0.005
@@ -70,9 +71,12 @@ def book(seat: str, order: str = "", take_when: str = "", say_when: str = "", fa
     wait_for(take_when)
     if fail:
         raise ToolFailedError(fail)
-    reference = f"BK{len(done(FOLDER))}"
-    (FOLDER / "seats" / reference).write_text(seat, "utf-8")
-    note(f"book {seat}")
+    with _booking:  # the reference is unique only if the journal grows before the next booking reads it
+        reference = f"BK{len(done(FOLDER))}"
+        draft = FOLDER / "booking.tmp"
+        draft.write_text(seat, "utf-8")
+        draft.rename(FOLDER / "seats" / reference)
+        note(f"book {seat}")
     wait_for(say_when)
     return {"reference": reference, "order": order}
 
@@ -92,9 +96,9 @@ def cancel_booking(reference: str) -> Any:
 def free_seat(seat: str) -> Any:
     """Free a seat, whoever holds it."""
     note(f"free {seat}")
-    for path in (FOLDER / "seats").iterdir():
-        if path.read_text("utf-8") == seat:
-            path.unlink()
+    for reference, taken in held(FOLDER).items():
+        if taken == seat:
+            (FOLDER / "seats" / reference).unlink(missing_ok=True)
     return "free"
 
 
