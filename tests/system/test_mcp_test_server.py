@@ -11,7 +11,7 @@ def test_concurrent_bookings_get_a_reference_each(tmp_path):
     seats = [str(number) for number in range(40)]
     with Client([sys.executable, mcp_server.__file__, str(tmp_path)]) as client:
         requests = [client.begin("book", seat=seat, take_when="go") for seat in seats]
-        until(lambda: len(mcp_server.done(tmp_path)) == len(seats), "all bookings to begin")
+        until(lambda: {f"begin {seat}" for seat in seats} <= set(mcp_server.done(tmp_path)), "all bookings to begin")
         (tmp_path / "go").touch()
         references = [client.result(request)["structuredContent"]["reference"] for request in requests]
     assert mcp_server.held(tmp_path) == dict(zip(references, seats, strict=True))
