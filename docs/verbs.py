@@ -1,4 +1,7 @@
-"""The verbs of the command line as Markdown, made from the help texts that `--help` prints."""
+"""The verbs of the command line as Markdown, made from the help texts that `--help` prints.
+
+The page leaves the examples to `--help` and the guides, and explains a shared option once.
+"""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -11,7 +14,11 @@ from epochfence.cli.main import GROUPS, VERBS, app
 
 COMMON = ("config", "bootstrap_servers", "log", "prefix")
 """Options of most verbs. The page has them once, in a table of their own."""
+OWN = "Options:"
 SHARED = "[Shared](#shared-options): "
+JSON_ROW = "| `--json` | Print JSON: one object, or one line for each item. |"
+HELP_ONLY = ("demo", "simulate", "explore")
+"""Verbs for experiments. The page describes them, and leaves their options to `--help`."""
 
 
 def commands() -> Iterator[tuple[str, Any]]:
@@ -34,19 +41,22 @@ def verbs() -> str:
 
 def section(words: str, command: Any) -> str:
     """One command under a heading."""
-    example = command.epilog.removeprefix("Example: ")
-    own = [parameter for parameter in shown(command) if parameter.name not in COMMON]
-    names = [f"`{parameter.opts[0]}`" for parameter in own if row(parameter) in shared_rows()]
-    rows = [row(parameter) for parameter in own if row(parameter) not in shared_rows()]
-    shared = [f"{SHARED}{', '.join(names)}"] if names else []
-    examples = [f"```\n{example}\n```"] if shows_a_value(example, words) else []
-    return "\n\n".join([f"### {words}", command.help, *table(rows), *shared, *examples])
+    parts = [f"### {words}", command.help]
+    if words in HELP_ONLY:
+        return "\n\n".join(parts)
+    options = [parameter for parameter in shown(command) if parameter.name not in COMMON]
+    if own := [f"- `{written(option)}`: {meaning(option)}" for option in options if not is_shared(option)]:
+        parts.append("\n".join([OWN, "", *own]))
+    if shared := [f"`{option.opts[0]}`" for option in options if is_shared(option)]:
+        parts.append(SHARED + ", ".join(shared))
+    return "\n\n".join(parts)
 
 
-def shows_a_value(example: str, words: str) -> bool:
-    """Whether the example has more than the command and its flags, which the section already lists."""
-    rest = example.removeprefix(f"epochfence {words}").split()
-    return any(not word.startswith("--") for word in rest)
+def is_shared(option: Any) -> bool:
+    """Whether the table of shared options explains it. A `--json` that reveals arguments keeps its own text."""
+    if option.opts[0] == "--json":
+        return "arguments" not in option.help
+    return row(option) in shared_rows()
 
 
 @cache
@@ -61,7 +71,8 @@ def shared_rows() -> list[str]:
 def common_options() -> str:
     """The table of the options that most verbs have, and of those that some share."""
     (run,) = (command for words, command in commands() if words == "run")
-    return "\n".join(table([*(row(option) for option in run.params if option.name in COMMON), *shared_rows()]))
+    common = [row(option) for option in run.params if option.name in COMMON]
+    return "\n".join(["| option | meaning |", "|---|---|", *common, JSON_ROW, *shared_rows()])
 
 
 def shown(command: Any) -> list[Any]:
@@ -70,13 +81,8 @@ def shown(command: Any) -> list[Any]:
 
 
 def row(parameter: Any) -> str:
-    name = written(parameter).replace("|", r"\|")
-    return f"| `{name}` | {meaning(parameter)} |"
-
-
-def table(rows: list[str]) -> list[str]:
-    """The table of these rows; nothing where there is none."""
-    return ["\n".join(["| option | meaning |", "|---|---|", *rows])] if rows else []
+    cells = f"`{written(parameter)}`", meaning(parameter)
+    return "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |"
 
 
 def written(parameter: Any) -> str:
@@ -91,4 +97,4 @@ def meaning(parameter: Any) -> str:
     """The help text, with the default where there is one."""
     has_default = parameter.show_default and parameter.default not in (None, False) and not parameter.is_flag
     default = f" Default: {parameter.default}." if has_default else ""
-    return f"{parameter.help}{default}".replace("|", r"\|")
+    return f"{parameter.help}{default}"

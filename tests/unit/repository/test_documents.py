@@ -110,14 +110,15 @@ def test_help_says_what_the_page_says(words: str) -> None:
     assert "<bool>" not in shown, "a flag takes no value"
     lines = [line for line in filter(None, map(str.strip, section.splitlines())) if not line.startswith(verbs.SHARED)]
     shared = re.findall(r"`(--[\w-]+)`", section.partition(verbs.SHARED)[2].partition("\n")[0])
-    lines += [re.search(rf"^\| `{option}[ `,].*", page, re.MULTILINE)[0] for option in shared]
+    for option in shared:
+        assert option in shown
+        meaning = re.search(rf"^\| `{option}[ `,].*?\| (.*) \|$", page, re.MULTILINE)[1]
+        assert option == "--json" or meaning.partition(" Default: ")[0] in shown
     for line in lines:
-        if line.startswith("| `"):
-            option, meaning = line.replace(r"\|", "¦").strip("| ").split(" | ")
-            assert option.strip("`").split()[0].rstrip(",") in shown
-            line = meaning.partition(" Default: ")[0].replace("¦", "|")
-        if not line.startswith(("| option", "|---", "```")):
-            assert line in shown
+        if own := re.fullmatch(r"- `(.*?)`: (.*)", line):
+            assert own[1].split()[0].rstrip(",") in shown
+            line = own[2].partition(" Default: ")[0]
+        assert line == verbs.OWN or line in shown
 
 
 def test_the_first_help_lists_each_verb_under_its_group() -> None:
