@@ -123,7 +123,7 @@ def test_the_code_of_the_page_runs(cluster: Cluster, tmp_path: Path) -> None:
     for number, block in enumerate(blocks[1:]):
         (tmp_path / f"test_{number}.py").write_text(block)
     ran = pytest_of_a_user(tmp_path, **given(cluster))
-    assert "2 passed" in ran.stdout, ran.stdout + ran.stderr
+    assert "1 passed" in ran.stdout, ran.stdout + ran.stderr
 
 
 def test_nothing_is_left_on_a_given_cluster(cluster: Cluster, tmp_path: Path) -> None:

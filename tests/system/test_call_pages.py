@@ -7,11 +7,10 @@ import sys
 import pytest
 
 from tests.support.logs.file_log import address, end_processors
-from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, environment
 
 
-@pytest.mark.parametrize("page", ["reference/late-effects.md", "guides/rollback.md", "clients/planner.md"])
+@pytest.mark.parametrize("page", ["guides/rollback.md", "clients/planner.md"])
 def test_the_program_of_a_page_prints_what_its_comments_say(page, tmp_path):
     text = (
         (ROOT / "docs" / page).read_text().rpartition("\n## Calls\n")[2]
@@ -19,8 +18,7 @@ def test_the_program_of_a_page_prints_what_its_comments_say(page, tmp_path):
     programs = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert programs
     for program in programs:
-        if program != tutorial.FINISHING_EXAMPLE:  # see test_first_pages.py
-            assert_prints_its_comments(program, tmp_path)
+        assert_prints_its_comments(program, tmp_path)
 
 
 def assert_prints_its_comments(program, tmp_path):

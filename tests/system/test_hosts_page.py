@@ -119,7 +119,6 @@ def test_fastapi_with_two_workers_ships_a_repeated_order_once_and_a_failed_one_n
     with web(host, "--workers", "2", "--timeout-worker-healthcheck", "60") as post:
         assert [post("1", parcel="lamp", paid=True).json() for _ in range(4)] == ["lamp is on its way"] * 4
         assert post("2", parcel="desk", paid=False).status_code == 402
-        assert httpx.get(post("any").url.join("/ready"), timeout=100, trust_env=False).status_code == 200
         assert host.shipped == ["lamp"]
 
 

@@ -93,20 +93,22 @@ def test_the_gateway_serves_and_undoes(monkeypatch: pytest.MonkeyPatch, tmp_path
 def test_the_compensator_undoes_its_own_call_only(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     async def scene(page: dict[str, Any], cluster: MemoryCluster) -> None:
         seats, stop = page["seats"], asyncio.Event()
+        seats[12] = "order-7"
 
         async def reserve(tool_run: ToolRun) -> None:
-            seats[13] = tool_run.idempotency_key
+            seats.setdefault(int(tool_run.arguments), tool_run.idempotency_key)
             raise ConnectionError
 
         serving = asyncio.create_task(page["serve"](stop))
         async with cluster.connect() as connection, Planner(connection, "agent") as planner:
-            given_up = await planner.run(reserve)
-            assert isinstance(await planner.settled(given_up.call_id, 60_000), Compensated)
+            for seat in ("12", "13"):
+                given_up = await planner.run(reserve, seat)
+                assert isinstance(await planner.settled(given_up.call_id, 60_000), Compensated)
         stop.set()
         await serving
         assert seats == {12: "order-7"}
 
-    act("gateway.md#Compensator", scene, monkeypatch, tmp_path)
+    act("gateway.md#ToolGateway", scene, monkeypatch, tmp_path)
 
 
 def test_an_operator_has_calls_compensated_again(

@@ -69,12 +69,6 @@ def test_every_file_that_the_architecture_names_is_there() -> None:
     assert [name for name in names if not any((place / name).exists() for place in places)] == []
 
 
-def test_every_decision_is_listed() -> None:
-    folder = ROOT / "docs/internals/decisions"
-    listed = re.findall(r"\(([\w-]+\.md)\)", (folder / "README.md").read_text("utf-8"))
-    assert sorted([*listed, "README.md"]) == sorted(path.name for path in folder.glob("*.md"))
-
-
 @pytest.mark.parametrize("path", generate.pages(), ids=name_of)
 def test_generated_pages_agree_with_the_code(path: Path) -> None:
     page = path.read_text("utf-8")

@@ -1,4 +1,4 @@
-"""The program on the page about errors prints what the page says."""
+"""The program on the page about undos prints what the page says."""
 
 import re
 import subprocess
@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_a_taken_seat_is_refused_and_stays_with_its_owner(tmp_path):
-    (page,) = (ROOT / "docs").rglob("errors.md")
+    page = ROOT / "docs/guides/writing-an-undo.md"
     program, output = re.findall(r"```\w+\n(.*?)```", page.read_text("utf-8"), re.DOTALL)
     program += "print(*sqlite3.connect('seats.db').execute('SELECT seat FROM seats'))"
     try:
