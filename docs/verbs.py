@@ -6,6 +6,7 @@ The page leaves the examples to `--help` and the guides, and explains a shared o
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
+from itertools import dropwhile
 from typing import Any
 
 from typer.main import get_command
@@ -17,6 +18,15 @@ COMMON = ("config", "bootstrap_servers", "log", "prefix")
 OWN = "Options:"
 SHARED = "[Shared](#shared-options): "
 JSON_ROW = "| `--json` | Print JSON: one object, or one line for each item. |"
+GUIDE = "See [the guide]"
+GUIDES = {
+    "mcp serve": "mcp.md",
+    "mcp check": "mcp.md#undo-a-call",
+    "mcp probe": "mcp.md#prove-an-undo",
+    "publish": "publish.md",
+    "simulate": "simulator.md",
+}
+"""Verbs that a guide explains. The page has their summary, exit codes and options."""
 HELP_ONLY = ("demo", "simulate", "explore")
 """Verbs for experiments. The page describes them, and leaves their options to `--help`."""
 
@@ -41,7 +51,7 @@ def verbs() -> str:
 
 def section(words: str, command: Any) -> str:
     """One command under a heading."""
-    parts = [f"### {words}", command.help]
+    parts = [f"### {words}", *description(words, command)]
     if words in HELP_ONLY:
         return "\n\n".join(parts)
     options = [parameter for parameter in shown(command) if parameter.name not in COMMON]
@@ -50,6 +60,15 @@ def section(words: str, command: Any) -> str:
     if shared := [f"`{option.opts[0]}`" for option in options if is_shared(option)]:
         parts.append(SHARED + ", ".join(shared))
     return "\n\n".join(parts)
+
+
+def description(words: str, command: Any) -> list[str]:
+    """The paragraphs of its help text, with a link in place of those that a guide covers."""
+    summary, *rest = command.help.split("\n\n")
+    if words not in GUIDES:
+        return [summary, *rest]
+    exit_codes = dropwhile(lambda paragraph: "exit code" not in paragraph.lower(), rest)
+    return [summary, f"{GUIDE}(../guides/{GUIDES[words]}).", *exit_codes]
 
 
 def is_shared(option: Any) -> bool:

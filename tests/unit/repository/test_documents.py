@@ -112,7 +112,7 @@ def test_help_says_what_the_page_says(words: str) -> None:
         if own := re.fullmatch(r"- `(.*?)`: (.*)", line):
             assert own[1].split()[0].rstrip(",") in shown
             line = own[2].partition(" Default: ")[0]
-        assert line == verbs.OWN or line in shown
+        assert line.startswith((verbs.OWN, verbs.GUIDE)) or line in shown
 
 
 def test_the_first_help_lists_each_verb_under_its_group() -> None:
