@@ -8,6 +8,7 @@
 4. An undo claims the resources again. It is refused if another call has had an effect since, or if an outer call
    on the resource keeps its effect, because its tool may have written after its inner call. It first waits for
    a later call that is being undone. `rollback.wait_limits` shows why these waits end.
+5. An operator may close a call while its undo runs. That undo holds the resources until its lease ends.
 
 A claim names the claim `below` it: the newest one whose effect may stand. So step 4 reads no list of claims.
 """
@@ -24,6 +25,7 @@ from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent,
 from epochfence.calls.resource_queue import Ticket, is_ticket_of_another, watch_queue
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import PersonNeeded
+from epochfence.clients.cluster_retries import pauses_s
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Kept, Permit
@@ -169,8 +171,28 @@ class Resources:
                         has_waited = True
                 if holder is claim.call and not is_absent(state):
                     top = claim.undoes or holder
-            if not has_waited:
+            if has_waited:
+                continue
+            if claim.call.call_id in own or not await self._is_undo_running(claim):
                 return Free(name, head.count, top)
+            if until_s is None:
+                return None
+            await self._until_lease_ends(claim, until_s)
+
+    async def _is_undo_running(self, claim: Claim) -> bool:
+        if claim.undoes is None:
+            return False
+        lease = await self._calls.ledger(ledgers.undos(claim.call)).read_newest()
+        return lease is not None and self._calls.now_ms() < lease.runs_until_ms
+
+    async def _until_lease_ends(self, claim: Claim, until_s: float) -> None:
+        """Raises BusyError if `until_s` comes first."""
+        pauses = pauses_s()
+        while await self._is_undo_running(claim):
+            left_s = until_s - asyncio.get_running_loop().time()
+            if left_s <= 0:
+                raise BusyError(claim.call.call_id)
+            await asyncio.sleep(min(next(pauses), left_s))
 
     async def _has_left(self, state: Standing | None, free_at_ms: float) -> bool:
         """Whether a call holds its resources no longer.

@@ -14,6 +14,7 @@ from epochfence.clients.undo_slots import UndoSlots
 from epochfence.system import bulkhead
 from epochfence.system.thread_pool import ThreadPool
 from tests.support.logs.shop import scene
+from tests.support.replicas.on_call import escalate
 
 
 @pytest.fixture(autouse=True)
@@ -62,6 +63,38 @@ async def test_an_undo_does_not_begin_after_an_operator_has_closed_its_call(shop
     is_back.set()
     await asyncio.sleep(1_000)
     assert charges == {1}
+
+
+@pytest.mark.parametrize("resolve", [Operator.keep, Operator.done])
+@pytest.mark.parametrize("undo_s", [5, 25])
+@scene
+async def test_a_running_undo_keeps_its_resource_after_an_operator_has_closed_its_call(shop, resolve, undo_s):
+    row, undoing = {"value": "old"}, []
+
+    async def write_back(undo):
+        undoing.append(undo.run.call_id)
+        await asyncio.sleep(undo_s)
+        row["value"] = undo.before
+
+    async def read(args):
+        return row["value"]
+
+    @fenced(undo=write_back, resource=lambda args: "row", before=read, timeout=30, settle=0)
+    async def write(value: str) -> None:
+        row["value"] = value
+        if value == "lost":
+            raise ConnectionResetError
+
+    fence = await shop.open(write)
+    await shop.ask(fence, write, "lost")
+    await until(lambda: undoing)
+    async with shop.cluster.connect() as connection:
+        await escalate(shop.cluster, connection, undoing[0])
+        assert [decision async for decision in resolve(Operator(connection, "on call"), undoing[0])]
+    async with asyncio.timeout(undo_s + 5):
+        await shop.ask(fence, write, "new")
+    await asyncio.sleep(1_000)
+    assert row == {"value": "new"}
 
 
 @scene

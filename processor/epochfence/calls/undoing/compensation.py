@@ -447,6 +447,7 @@ class CompensationTry:
         """Wait for what is left before the OK, and let one process send it."""
         await lease.do_stage(Stage.LAST, None)
         if self._start is not None:
+            await lease.until_written()  # the next call on the resource would wait for an unreleased lease
             await self._pause_until(lease.doubt_until_ms)  # a failed try of the undo may still land
         labels = self._undone.labels
         if KEY in labels:

@@ -101,7 +101,7 @@ class UndoLease:
                 return
 
     async def until_written(self) -> None:
-        """Wait until the log has the last release. The OK need not wait for that, because it ends the undo."""
+        """Wait until the log has the last release. The OK of a call without resources need not wait for that."""
         if self._ending_last is not None:
             await asyncio.shield(self._ending_last)
 
