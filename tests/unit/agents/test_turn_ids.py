@@ -6,7 +6,9 @@ from contextlib import suppress
 from uuid import uuid4
 
 import pytest
+from structlog.testing import capture_logs
 
+from epochfence.agents.history import turns
 from epochfence.agents.history.rules import shows
 from epochfence.agents.loop import ToolLoop
 from epochfence.compat.agents.attachments import digest_of_attachments
@@ -230,6 +232,33 @@ def test_an_attachment_is_the_same_under_a_new_signature():
 def test_an_answer_shows_a_value_in_any_format(returned):
     assert all(shows(answer, returned) for answer in (json.dumps(returned), str(returned), {"result": returned}))
     assert not shows("Stopped: the token has expired after 120 s", returned)
+
+
+@pytest.mark.parametrize(
+    ("answer", "returned", "is_shown"),
+    [
+        ("not booked", "booked", False),
+        ("Stopped after 12 s", 12, False),
+        ("Seat 12 was not booked", {"seat": 12, "status": "booked"}, False),
+        ({"error": "cancelled", "stopped": True}, True, False),
+        ("Booking(seat=12, status='booked')", {"seat": 12, "status": "booked"}, True),
+        ('{"seat number": 12}', {"seat number": 12}, True),
+        ("<result>booked</result>", "booked", True),
+        ([{"type": "text", "text": "Result: booked"}], "booked", True),
+        ("The tool says that seat 1 is yours", "seat 1 is yours", True),
+    ],
+)
+def test_a_sentence_does_not_show_a_short_value_by_containing_it(answer, returned, is_shown):
+    assert shows(answer, returned) is is_shown
+
+
+@pytest.mark.parametrize(("options", "warnings"), [({"turn": "a"}, 1), ({"turn": "a", "after": None}, 0), ({}, 0)])
+def test_a_run_with_turn_but_without_after_is_warned_once(options, warnings):
+    turns._warn_of_missing_after.cache_clear()
+    with capture_logs() as lines:
+        for _ in range(2):
+            turns.TurnIds.of_run(options, "own")
+    assert len(lines) == warnings
 
 
 _CALL = Said("call", '{"seat": 1, "wait": 2}', "c1")

@@ -21,7 +21,7 @@ additions of one turn, and it does not change its own result. This is how rule 2
 import json
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from hashlib import sha256
@@ -47,6 +47,10 @@ _PLAIN_ID = re.compile(r"[\w.:-]{1,64}", re.ASCII)
 _PLAIN_NAME = re.compile(r"[A-Za-z_]\w{0,29}", re.ASCII)
 _MOST_ARGUMENTS = 12
 _WORD = re.compile(r"\w+")
+_WORDS_OF_SHORT_VALUE = 3
+_MARKUP = re.compile(r"""["'][\w .-]++["']:|\b\w++[:=(]|</?\w++>""")
+"""The name of a field, a class or a tag."""
+_BLOCK_TYPES = {"text", "input_text", "output_text"}
 _ESCAPES = re.compile(r"(?:\\u[0-9a-fA-F]{4}|\\[nrt])+")
 
 
@@ -322,21 +326,34 @@ def _agree(asked: Any, logged: Any) -> bool:
 
 
 def shows(answer: Any, returned: Any) -> bool:
-    """Rule 7: whether an answer has all words and numbers of the value that the tool has returned, in any format."""
-    expected = _words_in(returned)
-    found = _words_in(answer)
-    return expected <= found if expected else not found
+    """Rule 7: whether an answer has all words and numbers of the value that the tool has returned, in any format.
+
+    A sentence may contain a short value by chance, as "not booked" does. So only markup may surround such a value.
+    """
+    expected = _words_in(_texts_in(returned))
+    texts = list(_texts_in(answer))
+    if not expected:
+        return not _words_in(texts)
+    if not expected <= _words_in(texts):
+        return False
+    if len(expected) > _WORDS_OF_SHORT_VALUE:
+        return True
+    others = _words_in(_MARKUP.sub(" ", text) for text in texts) - expected
+    return others <= _BLOCK_TYPES
 
 
-def _words_in(value: Any) -> set[str]:
-    if isinstance(value, str):
-        text = _ESCAPES.sub(lambda escaped: json.loads(f'"{escaped[0]}"'), without_notes(value))
-        return set(_WORD.findall(text.lower())) - {"none", "null"}
+def _texts_in(value: Any) -> Iterator[str]:
     if isinstance(value, Mapping):
         value = list(value.values())
     if isinstance(value, list | tuple):
-        return set().union(*map(_words_in, value))
-    return _words_in(str(value))
+        for part in value:
+            yield from _texts_in(part)
+    else:
+        yield _ESCAPES.sub(lambda escaped: json.loads(f'"{escaped[0]}"'), without_notes(str(value)))
+
+
+def _words_in(texts: Iterable[str]) -> set[str]:
+    return {word for text in texts for word in _WORD.findall(text.lower())} - {"none", "null"}
 
 
 # ---- texts ----------------------------------------------------------------------------------------------------------

@@ -15,7 +15,18 @@ from epochfence.agents.history.rules import ContentReader, Item, Message, Messag
 from epochfence.calls.turn_order import DECLARED, TURN_ID, TurnId, checked_id, digest_of
 from epochfence.compat.agents.text_turns import TextTurn, text_turn_of
 from epochfence.errors import UsageError
+from epochfence.logger import Log
 from epochfence.protocol.conventions.ledgers import TurnMark
+
+log = Log()
+
+
+@cache
+def _warn_of_missing_after() -> None:
+    log.warning(
+        "a run has the option `turn` without `after`, so it is not used as a turn id",
+        what_to_do="if it is one, also pass `after`: the id of the newest stored turn, or None for a first turn",
+    )
 
 
 @dataclass(frozen=True)
@@ -38,8 +49,10 @@ class TurnIds:
     @classmethod
     def of_run(cls, options: Mapping[str, Any] | None, own_id: str | None) -> Self | None:
         """The ids in a run's options, or else the framework's id. A program may use one of the names for itself."""
-        if options and options.get("turn") is not None and "after" in options:
-            return cls.declared(options["turn"], options["after"])
+        if options and options.get("turn") is not None:
+            if "after" in options:
+                return cls.declared(options["turn"], options["after"])
+            _warn_of_missing_after()
         return cls(own_id) if own_id else None
 
     def mark(self, conversation: str, agent: str) -> TurnMark:
