@@ -1,23 +1,31 @@
 """Computes the slow digests of a call's secrets in a thread, before the call is made on the event loop.
 
 A dry run over the arguments finds the texts, so the thread sees none of the caller's objects. A digest that the dry run
-misses, such as that of a key, is computed where it is needed.
+misses, such as that of a resource's name, is computed where it is needed.
 """
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
+from epochfence.agents.identity.call_identity import ids_of_key
 from epochfence.agents.identity.key_text import KNOWN_DIGESTS, Digests, slow_digest
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import running_future
-from epochfence.agents.tool_options import FencedTool
+from epochfence.agents.tool_options import NOT_SAID, FencedTool
 from epochfence.agents.values.arguments import Given
-from epochfence.agents.values.classes import is_secret
+from epochfence.agents.values.context_parameters import is_context
+from epochfence.agents.values.serialization import secrets_in
 from epochfence.clients.bodies import NoBodyError
+from epochfence.errors import UsageError
 from epochfence.system.threads import digest_threads
+
+_ORDER_LOCKS: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
+"""Calls with a resource pass their event loop's lock, so that none overtakes a call that waits for its digest."""
 
 
 @contextmanager
@@ -31,27 +39,46 @@ def known_digests(digests: Digests) -> Iterator[None]:
 
 
 async def digests_in_thread(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
-    """The digests that a call with these arguments stores. A call without secrets does not wait."""
-    if not tool.unlogged and not any(map(is_secret, arguments.values())):
-        return {}
+    """The digests that a call with these arguments stores."""
+    has_secrets = _has_secrets(tool, arguments)
     site = call_sites.current()
-    if _must_start_at_once(tool, site):
+    if (not has_secrets and tool.resource is None) or _must_start_at_once(site):
         return {}
-    call = site.asked[-1].call if site is not None and site.is_asked else None
-    asked = call.arguments if call is not None and call.tool is not None and call.tool.name == tool.name else None
-    needed: Digests = defaultdict(str)
-    try:
-        with known_digests(needed):
-            Given(tool, {name: value for name, value in arguments.items() if name != "self"}, name_in_log, asked=asked)
-    except NoBodyError:
-        return {}  # the call itself reports that
-    return {pair: await digest_threads.start(partial(slow_digest, *pair)) for pair in needed}
+    needed = _dry_run(tool, name_in_log, arguments, site) if has_secrets else {}
+    async with nullcontext() if tool.resource is None else _order_lock():
+        return {pair: await digest_threads.start(partial(slow_digest, *pair)) for pair in needed}
 
 
-def _must_start_at_once(tool: FencedTool, site: call_sites.CallSite | None) -> bool:
-    """Whether a later call on its resource could overtake a waiting call, or its transaction could end without it."""
-    if tool.resource is not None:
+def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
+    if tool.unlogged:
         return True
-    return (
-        site is not None and site.transaction is not None and running_future() is not site.transaction.future_of_block
-    )
+    objects = (value for name, value in arguments.items() if name != "self" and not isinstance(value, str | int))
+    return any(list(secrets_in(value)) for value in objects if not is_context(value))
+
+
+def _must_start_at_once(site: call_sites.CallSite | None) -> bool:
+    """Whether the call is made beside a transaction's block, which could end without a waiting call."""
+    if site is None or site.transaction is None:
+        return False
+    return running_future() is not site.transaction.future_of_block
+
+
+def _order_lock() -> asyncio.Lock:
+    return _ORDER_LOCKS.setdefault(asyncio.get_running_loop(), asyncio.Lock())
+
+
+def _dry_run(
+    tool: FencedTool, name_in_log: str, arguments: dict[str, Any], site: call_sites.CallSite | None
+) -> Digests:
+    """The texts and salts that the call needs, with empty digests. The call itself reports bad arguments."""
+    call = site.asked[-1].call if site is not None and site.is_asked else None
+    if call is not None and (call.tool is None or call.tool.name != tool.name):
+        call = None
+    values = dict(arguments)
+    owner = values.pop("self", NOT_SAID)
+    needed: Digests = defaultdict(str)
+    with known_digests(needed), suppress(NoBodyError, UsageError):
+        given = Given(tool, values, name_in_log, owner=owner, asked=None if call is None else call.arguments)
+        if tool.key is not None:
+            ids_of_key(given, tool.key, [], call)
+    return needed
