@@ -26,6 +26,11 @@ _BYTES_RECEIVED = struct.Struct("128xQ")
 """`tcpi_bytes_received` in Linux's `struct tcp_info`."""
 
 
+def _is_tcp(held: socket.socket) -> bool:
+    """Name resolution also opens datagram and netlink sockets."""
+    return held.family in (socket.AF_INET, socket.AF_INET6) and held.type == socket.SOCK_STREAM
+
+
 class Meter:
     """The CPU time and the received bytes of this process.
 
@@ -46,7 +51,7 @@ class Meter:
 
     def print(self) -> None:
         self.hold_sockets()
-        tcp = [held for held in self._sockets.values() if held.family != socket.AF_UNIX]
+        tcp = [held for held in self._sockets.values() if _is_tcp(held)]
         infos = [held.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size) for held in tcp]
         received = sum(_BYTES_RECEIVED.unpack(info)[0] for info in infos)
         print(json.dumps([received, time.process_time() - self._other_cpu_s]), flush=True)
