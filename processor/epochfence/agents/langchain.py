@@ -325,13 +325,13 @@ def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTh
     """
     made = copy(asking)
     made.interrupt_on = {
-        name: {**options, "when": partial(_needs_a_person, options.get("when"))}
+        name: {**options, "when": partial(_needs_approval, options.get("when"))}
         for name, options in asking.interrupt_on.items()
     }
     return made
 
 
-def _needs_a_person(when: Callable[[ToolCallRequest], bool] | None, request: ToolCallRequest) -> bool:
+def _needs_approval(when: Callable[[ToolCallRequest], bool] | None, request: ToolCallRequest) -> bool:
     if langchain_messages.is_carried(request.state, request.tool_call["id"]):
         return False
     return when is None or when(request)

@@ -31,7 +31,7 @@ from epochfence.clients.round_trip import NoSuchCallError, question
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.admission import ARCHIVED_AFTER_MS, UNTIL_ARCHIVED_MS
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import KEEP_WHILE_OPEN_MS, CallRef, EntryType, Ledger, UndoTurn
+from epochfence.protocol.conventions.ledgers import KEEP_WHILE_OPEN_MS, CallRef, EntryType, Ledger, UndoLeaseEntry
 from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS as KEEP_WHILE_UNDONE_MS
 from epochfence.protocol.conventions.ledgers import as_label as as_label
 from epochfence.protocol.conventions.relations import ROLLBACK as ROLLBACK
@@ -227,21 +227,21 @@ class CallLog:
 
     async def refusal(self, state: Opened) -> str | None:
         """The reason if the call's undo was refused in the epoch of `state`. An earlier refusal may not hold now."""
-        turn = await self.ledger(ledgers.undos(ref_of(state))).read_newest()
-        if turn is None or (turn.refused_epoch is not None and turn.refused_epoch < state.epoch):
+        lease = await self.ledger(ledgers.undos(ref_of(state))).read_newest()
+        if lease is None or (lease.refused_epoch is not None and lease.refused_epoch < state.epoch):
             return None
-        return turn.refused
+        return lease.refused
 
     async def record_refusal(self, compensated: CallRef, epoch: int, reason: str) -> None:
         """Record that the compensation was refused in this epoch, and that another try cannot help."""
-        turns = self.ledger(ledgers.undos(compensated))
-        while (head := await turns.head()) is not None:
-            newest = await turns.newest(head)
-            turn = UndoTurn() if newest is None else newest.entry
-            if turn.refused_epoch is not None and turn.refused_epoch >= epoch:
+        leases = self.ledger(ledgers.undos(compensated))
+        while (head := await leases.head()) is not None:
+            newest = await leases.newest(head)
+            lease = UndoLeaseEntry() if newest is None else newest.entry
+            if lease.refused_epoch is not None and lease.refused_epoch >= epoch:
                 return
-            refused = replace(turn, refused=reason, refused_epoch=epoch)
-            entered = await turns.append(refused, expect=head.count, keep_ms=KEEP_WHILE_UNDONE_MS)
+            refused = replace(lease, refused=reason, refused_epoch=epoch)
+            entered = await leases.append(refused, expect=head.count, keep_ms=KEEP_WHILE_UNDONE_MS)
             if entered is None or entered.accepted or entered.closed:
                 return
 

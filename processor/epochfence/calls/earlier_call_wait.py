@@ -17,7 +17,7 @@ from contextlib import aclosing
 from epochfence.calls.call_log import is_over
 from epochfence.calls.open_calls import as_target, target_of
 from epochfence.calls.request import Request, Services
-from epochfence.calls.resources import BusyError, Free, Turn
+from epochfence.calls.resources import BusyError, Free, ResourceWait
 from epochfence.clients.outcomes import Escalated
 from epochfence.logger import Log
 from epochfence.protocol.conventions.ledgers import as_label
@@ -35,7 +35,7 @@ class OverloadedError(BusyError):
         self.args = ("it is overloaded, and all its threads are busy with earlier calls",)
 
 
-class Waiting:
+class EarlierCallWait:
     """The wait of one request. Call `leave` when its call has claimed its resources or has ended."""
 
     def __init__(self, services: Services, request: Request) -> None:
@@ -44,7 +44,7 @@ class Waiting:
         self._unfinished = services.unfinished
         self._request = request
         self._until_current = services.until_current
-        self._turn = Turn(
+        self._resource_wait = ResourceWait(
             services.resources, request.resources, request.outer, self._unfinished.is_in_flight, services.spawn
         )
         self.follows_an_undo = False
@@ -54,7 +54,7 @@ class Waiting:
 
     def leave(self) -> None:
         """Let the next call of this process go on."""
-        self._turn.leave()
+        self._resource_wait.leave()
         self.free_slot()
 
     def hand_over_slot(self) -> Slot | None:
@@ -68,7 +68,7 @@ class Waiting:
         if (slot := self.hand_over_slot()) is not None:
             slot.release()
 
-    async def take_turn(self, call_id: str, until_s: float | None) -> list[Free] | None:
+    async def admit(self, call_id: str, until_s: float | None) -> list[Free] | None:
         """Return the call's resources, once no call is in its way and it has a slot. Raises BusyError at `until_s`.
 
         If `until_s` is None, this does not wait, and returns None if it would have to. It also returns None after a
@@ -103,7 +103,7 @@ class Waiting:
         if self._request.alone_on and not await self._wait_until_alone(call_id, until_s):
             return None
         if self._request.resources or self._request.alone_on:
-            return await self._turn.take(call_id, until_s)
+            return await self._resource_wait.take(call_id, until_s)
         while (earlier := await self._equal_call_in_the_way(call_id)) is not None:
             if until_s is None:
                 return None
@@ -118,7 +118,7 @@ class Waiting:
         """
         targets = [as_target(self._request.tool, named) for named in self._request.alone_on]
         scope, digest = targets[0]
-        if not await self._turn.join((digest.hex(), scope), until_s):
+        if not await self._resource_wait.join((digest.hex(), scope), until_s):
             return False
         while True:
             await self._until_current()
@@ -127,7 +127,7 @@ class Waiting:
             if not earlier:
                 return True
             if until_s is None:
-                self._turn.leave()
+                self._resource_wait.leave()
                 return False
             await self._wait_for_last_undo(earlier[0], until_s)
 

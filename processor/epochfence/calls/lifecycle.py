@@ -13,7 +13,7 @@ from typing import NamedTuple
 from epochfence.calls import repetition_rules, used_keys
 from epochfence.calls.call_log import Opened, Standing, is_absent, is_over, kind_of, known, ref_of
 from epochfence.calls.conversations import has_later_effect
-from epochfence.calls.earlier_call_wait import Waiting
+from epochfence.calls.earlier_call_wait import EarlierCallWait
 from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.retry_loop import RetryLoop
 from epochfence.calls.finishing.rules import may_run_anew
@@ -28,7 +28,7 @@ from epochfence.calls.request import Ended, OuterCallEndedError, Request, Servic
 from epochfence.calls.resources import Free
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.run_state import Lineage, Phase, Run
-from epochfence.calls.run_until_deadline import SingleTry
+from epochfence.calls.run_until_deadline import SingleAttempt
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import (
     Cancelled,
@@ -82,7 +82,7 @@ class Call:
         self._services = services
         self._calls = services.calls
         self._at_open = at_open
-        self._waiting = Waiting(services, request)
+        self._waiting = EarlierCallWait(services, request)
         self._prerequisites = Prerequisites(services, request, self._waiting)
         self._history: CallHistory | None = None
         """The decisions about the present run."""
@@ -175,7 +175,7 @@ class Call:
                     await identity.choose(self._calls)
                 call_id = identity.run_id(self._number)
                 if free is None:
-                    free = await self._waiting.take_turn(call_id, None)
+                    free = await self._waiting.admit(call_id, None)
                 is_outer_over = self.request.outer is not None and self.request.outer.is_over
                 self._stop_watching()
                 opened = await (self._find(call_id) if free is None or is_outer_over else self._send(call_id, free))
@@ -187,7 +187,7 @@ class Call:
                     return opened
             if is_outer_over:
                 raise OuterCallEndedError
-            free = await self._wait_for_turn(call_id)
+            free = await self._wait_for_admission(call_id)
 
     async def _find(self, call_id: str) -> _OpenedRun | None:
         """Ask whether the run exists, without opening it."""
@@ -261,7 +261,7 @@ class Call:
                 return True
         return await self._identity.is_ours(self._calls, state)
 
-    async def _wait_for_turn(self, call_id: str) -> list[Free] | None:
+    async def _wait_for_admission(self, call_id: str) -> list[Free] | None:
         """Wait until the earlier calls in the way are over, and return the resources that are free now.
 
         A request that will follow an equal call does not wait, because it starts no tool.
@@ -274,13 +274,13 @@ class Call:
             raise asyncio.CancelledError
         self.is_waiting = True
         try:
-            return await self._waiting.take_turn(call_id, self._wait_until_s)
+            return await self._waiting.admit(call_id, self._wait_until_s)
         finally:
             self.is_waiting = False
 
     # ---- 2. start the tool, or join the run --------------------------------------------------------------------------
 
-    def _start_tool(self, opened: _OpenedRun) -> SingleTry | RetryLoop:
+    def _start_tool(self, opened: _OpenedRun) -> SingleAttempt | RetryLoop:
         """Begin the first try in a task of its own. Nothing may be awaited between the right to start and this."""
         permit, event, free, is_delayed = opened
         assert isinstance(permit, Permit), "only an open call starts"
@@ -292,7 +292,7 @@ class Call:
         tries.begin_first_try(free, is_delayed=is_delayed)
         return tries
 
-    async def _join(self, state: Standing) -> SingleTry | RetryLoop | None:
+    async def _join(self, state: Standing) -> SingleAttempt | RetryLoop | None:
         """Prepare to wait for a run that another request has started. None if its outcome is known already.
 
         The labels of the stored ToolCall say whether it is a finishing call, because the tool may have changed since.
@@ -307,8 +307,8 @@ class Call:
         self._watch(state.call_id, is_followed=is_finishing(event.labels))
         return self._tries_of(state, event)
 
-    def _tries_of(self, state: Opened, event: ToolCall) -> SingleTry | RetryLoop:
-        """The runner of the tool: `RetryLoop` finishes a call in doubt, and `SingleTry` gives it up."""
+    def _tries_of(self, state: Opened, event: ToolCall) -> SingleAttempt | RetryLoop:
+        """The runner of the tool: `RetryLoop` finishes a call in doubt, and `SingleAttempt` gives it up."""
         assert self._history is not None, "the run is watched"
         request = self.request
         run = Run(request.tool, state.call_id, request.outer, self._services.record_heartbeat)
@@ -319,11 +319,11 @@ class Call:
             self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, run, self._history)
             return self._retry_loop
         assert isinstance(state, Permit), "a fenced call has no further try"
-        return SingleTry(self._services, request, self._prerequisites, event, run, self._history, state)
+        return SingleAttempt(self._services, request, self._prerequisites, event, run, self._history, state)
 
     # ---- 3. wait for the outcome -------------------------------------------------------------------------------------
 
-    async def _wait_for_outcome(self, opened: _OpenedRun, tries: SingleTry | RetryLoop | None) -> Ended:
+    async def _wait_for_outcome(self, opened: _OpenedRun, tries: SingleAttempt | RetryLoop | None) -> Ended:
         """Wait for the run, and tell its outer call the outcome, unless a late answer may still be kept."""
         state = opened.state
         if tries is not None:
@@ -345,7 +345,7 @@ class Call:
             await self._services.rollback.note_end(self.request.outer, self.request.tool.name, state)
         if self._prerequisites.error is not None:
             raise self._prerequisites.error
-        has_own_try = opened.free is not None or (isinstance(tries, SingleTry) and tries.has_run_tool)
+        has_own_try = opened.free is not None or (isinstance(tries, SingleAttempt) and tries.has_run_tool)
         return Ended(state, tries.run if tries is not None and has_own_try else None)
 
     async def _wait_until_outer_may_write(self, outcome: Outcome) -> Outcome:

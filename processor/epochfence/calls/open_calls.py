@@ -15,7 +15,7 @@ from epochfence.clients.token import FenceToken
 from epochfence.compat.calls.undo_barrier import RecentOlderReplicas
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import finished_by
-from epochfence.protocol.conventions.ledgers import UndoTurn
+from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
@@ -65,7 +65,7 @@ class UnfinishedCall(CallProgress):
     skipped_equal_calls: list[str] | None = None
     """The later equal calls that a search of the log has found. None before the search."""
     look_again_ms: int = 0
-    turn: UndoTurn = field(default_factory=UndoTurn)
+    lease: UndoLeaseEntry = field(default_factory=UndoLeaseEntry)
     """The newest entry of its ledger of undos, while the log has no ledgers."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -80,7 +80,7 @@ class UnfinishedCall(CallProgress):
         return self.tool.timeouts_of(self.timeout_in_log_ms)
 
 
-class Unfinished:
+class OpenCalls:
     """The calls of an agent's tools that are open or being undone. `tools`: name in the log -> tool."""
 
     def __init__(self, tools: Mapping[str, Tool]) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from epochfence.calls import used_keys
 from epochfence.calls.call_log import TRANSACTION, kind_of
-from epochfence.calls.earlier_call_wait import Waiting
+from epochfence.calls.earlier_call_wait import EarlierCallWait
 from epochfence.calls.finishing.duplicate_calls import target_digest
 from epochfence.calls.identity import Identity, newest_run
 from epochfence.calls.open_calls import target_of
@@ -42,7 +42,7 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_
 class Prerequisites:
     """The entries of one request. Call `begin_run` before each run that the request may open."""
 
-    def __init__(self, services: Services, request: Request, waiting: Waiting) -> None:
+    def __init__(self, services: Services, request: Request, waiting: EarlierCallWait) -> None:
         self._services = services
         self._calls = services.calls
         self._request = request

@@ -21,7 +21,7 @@ from epochfence.calls.finishing.rules import deadline_ms, lease_end_ms, quiet_ms
 from epochfence.calls.finishing.tries_ledger import TriesLedger, first_try
 from epochfence.calls.labels import is_of_agent
 from epochfence.calls.never_started import close_if_never_started
-from epochfence.calls.open_calls import Target, Unfinished, UnfinishedCall
+from epochfence.calls.open_calls import OpenCalls, Target, UnfinishedCall
 from epochfence.calls.run_state import HEARTBEATS_APART_MS
 from epochfence.calls.skipped_calls import find_equal_calls
 from epochfence.calls.undoing.rules import retry_delay_ms
@@ -72,7 +72,7 @@ class CallRecovery(RecoveryPolicy):
     def __init__(
         self,
         calls: CallLog,
-        unfinished: Unfinished,
+        unfinished: OpenCalls,
         journal: Journal,
         on_attention: AttentionFunction | None,
         agent: str = "",

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.duplicate_calls import EqualCalls
+from epochfence.calls.finishing.duplicate_calls import DuplicateCalls
 from epochfence.calls.identity import Identity
-from epochfence.calls.open_calls import Unfinished
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.repetition_rules import Outcome as Outcome
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor
@@ -76,12 +76,12 @@ class Services:
 
     calls: CallLog
     agent: str
-    unfinished: Unfinished
+    unfinished: OpenCalls
     resources: Resources
     rollback: RollbackExecutor
     running: RunningTools
     wait_timeout_ms: int
-    equal_calls: EqualCalls
+    equal_calls: DuplicateCalls
     until_current: Callable[[], Awaitable[None]]
     """Waits until `unfinished` reflects all that is committed now. Raises ClusterError."""
     slots: Bulkhead = field(default_factory=Bulkhead, kw_only=True)

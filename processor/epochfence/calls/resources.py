@@ -384,7 +384,7 @@ async def _free_at_ms(holder: CallRef, claims: TypedLedger[Claim], head: LedgerH
     return math.inf
 
 
-class Turn:
+class ResourceWait:
     """The wait of one call for its resources. Call `leave` when the call has claimed them or has ended."""
 
     def __init__(
@@ -407,7 +407,7 @@ class Turn:
         self._joined: list[tuple[str, str]] = []
 
     async def join(self, place: tuple[str, str], until_s: float | None) -> bool:
-        """Wait for the call's turn in a queue of this process. A call that does not get its turn leaves all queues."""
+        """Wait until the call is first in a queue of this process. A call that cannot wait leaves all queues."""
         if place not in self._joined:
             if not await self._resources.join_queue(place, until_s):
                 self.leave()

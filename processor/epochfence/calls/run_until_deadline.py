@@ -38,7 +38,7 @@ class OtherTryInDoubtError(EpochfenceError):
     """A try has had no effect, but another try of the call may have one. So the call is undone."""
 
 
-class SingleTry:
+class SingleAttempt:
     """One request's part in the open call `permit`: it runs the tool, or waits for the request that does.
 
     `opening` is the call's ToolCall. `run` has the state of this request's try, and `history` gets each new decision.

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 from epochfence.calls import conversations
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
 from epochfence.calls.cancellation import give_up
-from epochfence.calls.finishing.duplicate_calls import EqualCalls
+from epochfence.calls.finishing.duplicate_calls import DuplicateCalls
 from epochfence.calls.labels import MOST_OF_A_USER, require_fit
 from epochfence.calls.lifecycle import Call
 from epochfence.calls.monitoring.measurement import RECORDERS, Stopwatch
-from epochfence.calls.open_calls import Unfinished
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Ended, Request, Services
@@ -166,11 +166,11 @@ class Calls:
         await check_rights(connection, "agent")
         calls = CallLog(connection, name, answer_timeout_ms)
         known_tools: dict[str, Tool] = {}
-        unfinished = Unfinished(known_tools)
+        unfinished = OpenCalls(known_tools)
         running = RunningTools(connection, name, compensated_elsewhere=True)
         rollback = RollbackExecutor(calls, agent, unfinished, known_tools.__contains__)
         resources = Resources(calls)
-        equal_calls = EqualCalls(calls, unfinished)
+        equal_calls = DuplicateCalls(calls, unfinished)
         recovery = CallRecovery(calls, unfinished, journal or MemoryJournal(), on_attention, agent)
         services = Services(
             calls, agent, unfinished, resources, rollback, running, wait_timeout_ms, equal_calls, recovery.until_current

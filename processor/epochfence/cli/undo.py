@@ -15,7 +15,7 @@ from epochfence.calls.rollback.by_an_operator import (
     UNDONE,
     UNFINISHED,
     Line,
-    PersonsUndo,
+    OperatorRollback,
 )
 from epochfence.calls.rollback.reports import limit_in_words
 from epochfence.cli._lines import Lines
@@ -95,7 +95,7 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
     out = Lines()
     is_asked_for = False
     async with connect(settings) as connection:
-        asked = PersonsUndo(CallLog(connection, f"operator {user_name()}", _ANSWER_TIMEOUT_MS))
+        asked = OperatorRollback(CallLog(connection, f"operator {user_name()}", _ANSWER_TIMEOUT_MS))
         if chosen.conversation is None:
             await asked.choose_call(chosen.call_id or "")
         else:

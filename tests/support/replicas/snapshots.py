@@ -4,7 +4,7 @@ from dataclasses import fields
 
 from epochfence.call_view import CallView, State
 from epochfence.call_view.progress import CallProgress
-from epochfence.calls.open_calls import Unfinished
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.clients.open_dispatches import OpenDispatches
@@ -20,7 +20,7 @@ class Reader:
     """The folds by which a fence, a gateway, a compensator and `watch` find their work."""
 
     def __init__(self, tools, decisions=()):
-        self._unfinished = Unfinished(tools)
+        self._unfinished = OpenCalls(tools)
         self._dispatches = OpenDispatches(lambda dispatch: True)
         self._views = {}
         for committed in decisions:

@@ -9,7 +9,7 @@ import pytest
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
 from epochfence.calls.alert_deduplication import AlertStep, next_step
 from epochfence.calls.call_log import CallLog, Numbered
-from epochfence.calls.rollback.by_an_operator import CANNOT, PersonsUndo
+from epochfence.calls.rollback.by_an_operator import CANNOT, OperatorRollback
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.conventions import fleet
@@ -325,7 +325,7 @@ def test_a_step_that_runs_again_after_its_call_was_forgotten_is_another_call(day
         async with replicas(cluster, 1, lambda: book) as (replica,):
             await call(replica, 1, "trip")
             async with cluster.connect() as connection:
-                operator = PersonsUndo(CallLog(connection, "operator", 10_000))
+                operator = OperatorRollback(CallLog(connection, "operator", 10_000))
                 await operator.choose_conversation("trip", after, None)
                 preview = await operator.lines()
             return preview, await replica[0].rollback("trip", after=after)

@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import execution
-from epochfence.calls.rollback.by_an_operator import PersonsUndo
+from epochfence.calls.rollback.by_an_operator import OperatorRollback
 from epochfence.calls.rollback.retention import Memory
 from epochfence.errors import LogError
 from epochfence.testing.memory import MemoryConnection
@@ -101,7 +101,7 @@ async def test_a_crashed_transaction_leaves_a_forgotten_call_to_its_other_holder
 
 async def ask_as_a_person(shop, call_id=None, states=frozenset({"waits"})):
     async with shop.cluster.connect() as connection:
-        asked = PersonsUndo(CallLog(connection, "operator", 30_000))
+        asked = OperatorRollback(CallLog(connection, "operator", 30_000))
         await (asked.choose_conversation("trip", None, None) if call_id is None else asked.choose_call(call_id))
         assert {line.state async for line in asked.apply(await asked.lines(), 1)} == states
 
@@ -231,7 +231,7 @@ async def test_a_second_request_finds_the_calls_that_a_waiting_rollback_has_kept
     await shop.pass_hours(0.3)
     await shop.ask(fence, add, "e")
     async with shop.cluster.connect() as connection:
-        asked = PersonsUndo(CallLog(connection, "operator", 30_000))
+        asked = OperatorRollback(CallLog(connection, "operator", 30_000))
         await asked.choose_conversation("trip", None, None)
         assert [line.state for line in await asked.lines()] == ["to undo"] * 4
     second = asyncio.create_task(fence.rollback("trip"))
@@ -249,7 +249,7 @@ async def test_the_note_of_a_waiting_rollback_does_not_hide_a_later_call_with_th
     await shop.ask(fence, add, "d")
     await shop.pass_hours(0.3)
     async with shop.cluster.connect() as connection:
-        asked = PersonsUndo(CallLog(connection, "operator", 30_000))
+        asked = OperatorRollback(CallLog(connection, "operator", 30_000))
         await asked.choose_conversation("trip", None, None)
         assert {line.call_id: line.state for line in await asked.lines()}["key/add/d"] == "cannot be undone"
     shop.undo_fails = lambda undo: False

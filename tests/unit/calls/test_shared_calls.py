@@ -11,7 +11,7 @@ from epochfence.agents import NotDone, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import RollbackExecutor
-from epochfence.calls.rollback.by_an_operator import PersonsUndo
+from epochfence.calls.rollback.by_an_operator import OperatorRollback
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.clients import Planner
 from tests.support.logs.shop import scene
@@ -25,7 +25,7 @@ def by_row(args):
 
 async def previewed(shop, call_id=None):
     connection = await shop.stack.enter_async_context(shop.cluster.connect())
-    asked = PersonsUndo(CallLog(connection, "operator", 30_000))
+    asked = OperatorRollback(CallLog(connection, "operator", 30_000))
     await (asked.choose_conversation("trip", None, None) if call_id is None else asked.choose_call(call_id))
     return asked, await asked.lines()
 

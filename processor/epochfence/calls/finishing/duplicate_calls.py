@@ -22,7 +22,7 @@ from epochfence.calls.call_log import CallLog, Numbered, Standing, is_absent, re
 from epochfence.calls.finishing.opened_call import finish_options
 from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, may_stay
 from epochfence.calls.finishing.tries_ledger import stored_ending
-from epochfence.calls.open_calls import Unfinished
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, KeptAnswer, Permit
@@ -122,10 +122,10 @@ class Index:
         return [later for later in equal[::-1] if later.number > left_at and later.entry.first_id != own.first_id]
 
 
-class EqualCalls:
+class DuplicateCalls:
     """The indexes of the conversations of one process."""
 
-    def __init__(self, calls: CallLog, unfinished: Unfinished) -> None:
+    def __init__(self, calls: CallLog, unfinished: OpenCalls) -> None:
         self._calls = calls
         self._unfinished = unfinished
         self._indexes: BoundedDict[str, Index] = BoundedDict(_CONVERSATIONS)

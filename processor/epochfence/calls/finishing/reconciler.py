@@ -13,7 +13,7 @@ from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.opened_call import Lookups, OpenedCall
 from epochfence.calls.finishing.rules import Doubt, NextAction
 from epochfence.calls.finishing.tries_ledger import Reading
-from epochfence.calls.open_calls import Unfinished, UnfinishedCall
+from epochfence.calls.open_calls import OpenCalls, UnfinishedCall
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
 from epochfence.clients.compensator import CompensationRun, NoAnswer
@@ -34,7 +34,7 @@ class Reconciler:
     """One try of the compensation `run`. `lineage` names the ledger of the call's inner calls."""
 
     def __init__(
-        self, recovery: CallRecovery, unfinished: Unfinished, call: OpenedCall, run: CompensationRun, lineage: str
+        self, recovery: CallRecovery, unfinished: OpenCalls, call: OpenedCall, run: CompensationRun, lineage: str
     ) -> None:
         self._recovery = recovery
         self._unfinished = unfinished

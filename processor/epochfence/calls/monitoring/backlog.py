@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from epochfence.call_view import CallView, State, state_after
-from epochfence.calls.open_calls import Unfinished
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.protocol.conventions.closings import Closer
 from epochfence.protocol.conventions.finishing import finished_by
 from epochfence.protocol.conventions.relations import block_of, is_undo
@@ -26,7 +26,7 @@ class Change(NamedTuple):
 class Backlog:
     """Give `take` the decisions in their order, before `unfinished` gets them."""
 
-    def __init__(self, unfinished: Unfinished) -> None:
+    def __init__(self, unfinished: OpenCalls) -> None:
         self._unfinished = unfinished
         self._calls: dict[str, CallView] = {}
 

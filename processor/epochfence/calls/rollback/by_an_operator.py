@@ -7,7 +7,7 @@ from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, Standing, is_absent, is_over, ref_of
-from epochfence.calls.open_calls import Unfinished
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import CHANGED_SINCE, Resources
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.fact_loading import PlanLoader
@@ -124,7 +124,7 @@ class _StepOutlook(NamedTuple):
         return Line(listed.call_id, found.call.tool, found.call.arguments, state, reason)
 
 
-class PersonsUndo:
+class OperatorRollback:
     """Choose the calls with `choose_call` or `choose_conversation`. Then `lines` shows them, and `apply` acts."""
 
     def __init__(self, calls: CallLog) -> None:
@@ -138,7 +138,7 @@ class PersonsUndo:
 
     def _act_for(self, agent: str) -> None:
         """Roll calls back from now on as the agent whose tools begin with this prefix."""
-        unfinished = Unfinished({})
+        unfinished = OpenCalls({})
         self._rollback = RollbackExecutor(self._calls, agent, unfinished, lambda tool: True)
         self._rollbacks = Rollbacks(self._calls, agent, unfinished, self._rollback)
 
@@ -305,7 +305,7 @@ class PersonsUndo:
         assert row.step.found is not None
         clock = asyncio.get_running_loop().time
         began_s = clock()
-        turns = set[int]()
+        counts_seen = set[int]()
         for pause_s in pauses_s():
             is_passed = rollback is not None and is_over(await self._calls.state(rollback))
             undo = await self._compensation_of(row.step.found)
@@ -315,24 +315,24 @@ class PersonsUndo:
                 return CANNOT, WhyNotUndone.KEPT_BY_A_PERSON.value
             if undo is None and is_passed:
                 return CANNOT, LEFT_OUT
-            turn = await self._number_of_turns(undo)
+            entries = await self._number_of_lease_entries(undo)
             is_silent = clock() - began_s >= min(_SILENCE_S, wait_s)
             if isinstance(undo, Escalated) and (is_passed or is_silent or undo != row.undo):
                 # An earlier refusal is no answer to this request, because the agent may try the undo again.
                 if (refusal := await self._calls.refusal(undo)) is not None:
                     return CANNOT, f"{refusal}. It needs a person"
-                if not turn:
+                if not entries:
                     return CANNOT, NO_TOOL
-            turns.add(turn)
-            if is_silent and not turn and not await self._has_agent_begun(row, undo, rollback):
+            counts_seen.add(entries)
+            if is_silent and not entries and not await self._has_agent_begun(row, undo, rollback):
                 return Progress.WAITS, NO_PROCESS
             if clock() - began_s >= wait_s:
                 break
             await asyncio.sleep(min(pause_s, 1))
-        return _unfinished(is_escalated=isinstance(undo, Escalated), is_tried=len(turns) > 1)
+        return _unfinished(is_escalated=isinstance(undo, Escalated), is_tried=len(counts_seen) > 1)
 
-    async def _number_of_turns(self, undo: Standing | None) -> int:
-        """The number of entries in the ledger of an undo's turns. It grows whenever a process tries the undo."""
+    async def _number_of_lease_entries(self, undo: Standing | None) -> int:
+        """The number of entries in the ledger of an undo's leases. It grows whenever a process tries the undo."""
         if undo is None or isinstance(undo, Cancelled):
             return 0
         head = await self._calls.ledger(ledgers.undos(ref_of(undo))).head()

@@ -21,7 +21,7 @@ from epochfence.calls.call_log import NOBODY, CallLog, Opened, Standing, is_abse
 from epochfence.calls.cancellation import give_up
 from epochfence.calls.identity import again_id
 from epochfence.calls.labels import of_user
-from epochfence.calls.open_calls import Unfinished
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import holding
 from epochfence.calls.rollback.fact_loading import PlanLoader
@@ -111,7 +111,7 @@ class RollbackExecutor:
     `agent` begins the names of the agent's tools. `has_tool` says whether a tool's undo can run in this process.
     """
 
-    def __init__(self, calls: CallLog, agent: str, unfinished: Unfinished, has_tool: Callable[[str], bool]) -> None:
+    def __init__(self, calls: CallLog, agent: str, unfinished: OpenCalls, has_tool: Callable[[str], bool]) -> None:
         self._calls = calls
         self._agent = agent
         self._unfinished = unfinished
@@ -372,7 +372,7 @@ class RollbackExecutor:
                 until_s = asyncio.get_running_loop().time() + limit_s
                 return await self._end(self._calls.states(compensated.call_id, until_s), found.call)
             if not self._has_tool(found.call.tool) and not await self._is_begun_elsewhere(compensated, found, work):
-                await self._ask_a_person(compensated.call_id, found.call.tool)
+                await self._escalate(compensated.call_id, found.call.tool)
                 return Obstacle(WhyNotUndone.NO_PROCESS_HAS_THE_TOOL)
             if isinstance(found.state, Committed) and isinstance(compensated, Compensating):
                 return await self._end(self._calls.changes(history), found.call)
@@ -489,10 +489,10 @@ class RollbackExecutor:
         """
         if isinstance(undo, Kept) or not work.asks_again or not self._has_tool(found.call.tool):
             return False
-        turn = await self._calls.ledger(ledgers.undos(ref_of(undo))).read_newest()
-        if turn is None:
+        lease = await self._calls.ledger(ledgers.undos(ref_of(undo))).read_newest()
+        if lease is None:
             return not has_no_undo(found.call)  # no process had the tool
-        if turn.refused is None or found.lineage in work.with_calls_left:
+        if lease.refused is None or found.lineage in work.with_calls_left:
             return False
         if CLAIMS not in found.call.labels:
             return True
@@ -526,7 +526,7 @@ class RollbackExecutor:
         work.tools_of_nobody.add(found.call.tool)
         return False
 
-    async def _ask_a_person(self, call_id: str, tool: str) -> None:
+    async def _escalate(self, call_id: str, tool: str) -> None:
         """Use up the epochs of a compensation, as the watchdog would. A process with the tool may still run it."""
         self._unfinished.lacking_tools.add(tool)
         state = await self._calls.state(call_id)

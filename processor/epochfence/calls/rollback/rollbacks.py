@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
-from epochfence.calls.open_calls import Unfinished
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.plan import Listed, Scope, ScopeKind, replaced_steps
@@ -158,7 +158,7 @@ def _rollbacks_since_a_repetition(entries: Iterable[Numbered[ConversationEntry]]
 class Rollbacks:
     """The rollbacks of one process. `agent` begins the names of the agent's tools."""
 
-    def __init__(self, calls: CallLog, agent: str, unfinished: Unfinished, executor: RollbackExecutor) -> None:
+    def __init__(self, calls: CallLog, agent: str, unfinished: OpenCalls, executor: RollbackExecutor) -> None:
         self._calls = calls
         self._agent = agent
         self._unfinished = unfinished

@@ -108,7 +108,7 @@ class CompensationRunner:
             undone = await _read_given_up(self._calls, run)
         tool = self._tools[run.tool]
         slots = self._slots[run.tool]
-        await CompensationTry(self._services, self._recovery, self._rollbacks, slots, run, tool, undone).run()
+        await CompensationAttempt(self._services, self._recovery, self._rollbacks, slots, run, tool, undone).run()
 
     async def _read_success(self, run: CompensationRun) -> UndoneCall:
         """The succeeded call that this undo call rolls back. Raises PersonNeeded if the log has forgotten it."""
@@ -148,7 +148,7 @@ async def _require_live(recovery: CallRecovery, run: CompensationRun) -> None:
     recovery.live(run)
 
 
-class CompensationTry:
+class CompensationAttempt:
     """One try of the compensation `run`, which removes the effect of `undone`."""
 
     def __init__(
@@ -197,7 +197,7 @@ class CompensationTry:
         if kind == ROLLBACK:
             await self._rollbacks.compensate(self._run.call_id, self._run.arguments)
         elif self._undone.may_have_inner_calls and (has_started or LINEAGE in self._undone.labels):
-            inner_refusal = await self._take_back_inner_calls([] if own_run is None else own_run.inner)
+            inner_refusal = await self._roll_back_inner_calls([] if own_run is None else own_run.inner)
         if has_started and kind not in (ROLLBACK, TRANSACTION):
             await self._remove_effect(lease)
         if inner_refusal is not None:
@@ -265,7 +265,7 @@ class CompensationTry:
         age_ms = self._calls.now_ms() - self._undone.occurred_ms
         return age_ms > self._calls.surely_remembered_ms + self._tool.quiet_ms
 
-    async def _take_back_inner_calls(self, known_here: list[str]) -> PersonNeeded | None:
+    async def _roll_back_inner_calls(self, known_here: list[str]) -> PersonNeeded | None:
         """Undo the inner calls of the call. Returns the refusal for this undo if one of them keeps its effect."""
         call = self._services.unfinished.calls.get(self._run.call_id)
         # The first try may have removed the reason of a refusal. More tries would only repeat the alerts.

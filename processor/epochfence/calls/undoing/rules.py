@@ -15,7 +15,7 @@ from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
 from epochfence.call_view.progress import CallProgress
-from epochfence.protocol.conventions.ledgers import UndoTurn
+from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS
 from epochfence.system.backoff import backoff
 
@@ -142,13 +142,13 @@ class LeaseState(Enum):
     FREE = auto()
 
 
-def lease_state(newest: UndoTurn, key: str, stage: Stage, now_ms: int) -> tuple[LeaseState, UndoTurn]:
+def lease_state(newest: UndoLeaseEntry, key: str, stage: Stage, now_ms: int) -> tuple[LeaseState, UndoLeaseEntry]:
     """The state of a stage by the newest entry of the ledger, and the entry on which a new lease builds.
 
     A late answer gives the compensation a new `key`, and its stages begin again.
     """
     done = newest.done if newest.key == key else 0
-    entry = UndoTurn(key, done, newest.doubt_until_ms)
+    entry = UndoLeaseEntry(key, done, newest.doubt_until_ms)
     if done >= stage:
         return LeaseState.DONE, entry
     is_leased = now_ms < newest.runs_until_ms < BARS_OLDER_REPLICAS.runs_until_ms
@@ -158,7 +158,7 @@ def lease_state(newest: UndoTurn, key: str, stage: Stage, now_ms: int) -> tuple[
 # ---- retries --------------------------------------------------------------------------------------------------------
 
 
-def awaits_report(newest: UndoTurn, try_seq: int, now_ms: int) -> bool:
+def awaits_report(newest: UndoLeaseEntry, try_seq: int, now_ms: int) -> bool:
     """Whether this try has failed in another process, whose report will begin the call's backoff.
 
     Without this rule each replica would repeat each try, and each repetition would double the backoff.

@@ -25,7 +25,7 @@ from epochfence.clients.undo_slots import UndoSlots
 from epochfence.errors import ClusterError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef, UndoTurn
+from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry
 from epochfence.protocol.conventions.relations import undone_by
 from epochfence.system.asyncio_compat import timeout
 
@@ -105,7 +105,7 @@ class UndoLease:
         if self._ending_last is not None:
             await asyncio.shield(self._ending_last)
 
-    async def _load_newest(self, call: UnfinishedCall) -> UndoTurn:
+    async def _load_newest(self, call: UnfinishedCall) -> UndoLeaseEntry:
         """Read the newest entry. The next write succeeds only if no other has come since."""
         head = None
         if not self._expects_no_entry:
@@ -113,9 +113,11 @@ class UndoLease:
         self._expects_no_entry = False
         self._entries = 0 if head is None else head.count
         newest = await self._ledger.newest(head)
-        return call.turn if newest is None else newest.entry
+        return call.lease if newest is None else newest.entry
 
-    async def _run_stage(self, call: UnfinishedCall, entry: UndoTurn, stage: Stage, undo: StageFunction | None) -> bool:
+    async def _run_stage(
+        self, call: UnfinishedCall, entry: UndoLeaseEntry, stage: Stage, undo: StageFunction | None
+    ) -> bool:
         """Take the steps of this module. Returns False if the undo has not run, and the ledger must be read again."""
         if undo is None:
             return await self._write(call, replace(entry, done=stage))
@@ -136,7 +138,7 @@ class UndoLease:
             await releasing
         return True
 
-    async def _take(self, call: UnfinishedCall, entry: UndoTurn) -> bool:
+    async def _take(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
         """Take or renew the lease. Returns False if another process was first."""
         self._leased_s = asyncio.get_running_loop().time()
         return await self._write(call, replace(entry, runs_until_ms=self._calls.now_ms() + self._lease_ms))
@@ -145,7 +147,7 @@ class UndoLease:
     def _age_s(self) -> float:
         return asyncio.get_running_loop().time() - self._leased_s
 
-    async def _check_last(self, call: UnfinishedCall, entry: UndoTurn) -> None:
+    async def _check_last(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         """Raise NoAnswer unless the undo may start now."""
         try:
             if self._age_s > _RENEW_AFTER_S and not await self._take(call, entry):
@@ -164,7 +166,7 @@ class UndoLease:
         head = await self._ledger.head()
         return head is not None and head.count != self._entries
 
-    async def _run_undo(self, call: UnfinishedCall, entry: UndoTurn, undo: StageFunction) -> None:
+    async def _run_undo(self, call: UnfinishedCall, entry: UndoLeaseEntry, undo: StageFunction) -> None:
         """Run the undo within a time limit.
 
         If it fails, release the lease, and record whether its request may still land.
@@ -187,7 +189,7 @@ class UndoLease:
                 raise
             raise UndoFailedError(error) from None
 
-    async def _release(self, call: UnfinishedCall, entry: UndoTurn) -> None:
+    async def _release(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         """Record the end of a stage. If another process has taken over meanwhile, log that the undo was too slow."""
         if not await retry(partial(self._write, call, entry)):
             log.error(
@@ -197,11 +199,11 @@ class UndoLease:
                 what_to_do="check the later calls on the same thing",
             )
 
-    async def _write(self, call: UnfinishedCall, entry: UndoTurn) -> bool:
+    async def _write(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
         """Append an entry to the ledger. Returns False if another process has written to it meanwhile."""
         head = await self._ledger.append(entry, expect=self._entries, keep_ms=self._tool.quiet_ms)
         if head is None:
-            call.turn = entry
+            call.lease = entry
         elif head.accepted:
             self._entries = head.count
         return head is None or head.accepted

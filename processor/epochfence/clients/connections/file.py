@@ -46,7 +46,7 @@ _REFUSAL_HOLDS_S = 10.0
 """A service that is not ready gets no calls, so no later event may come to show that the disk has room again."""
 _TRIES = 5
 _AT_ONCE = 32
-"""This many events are sent without waiting for the end of the turn, so that the processor can already decide them."""
+"""This many events are sent before the event loop goes on, so that the processor can already decide them."""
 _LIVE_MOST = 5_000
 _LIVE_MOST_BYTES = 8 << 20
 """If a reader has more decisions waiting, it reads them from the file instead."""
@@ -336,7 +336,7 @@ class FileConnection(LogConnection):
             )
 
     def _send(self, message: EventToAppend) -> None:
-        """Send an event with others of this turn of the event loop, up to `_AT_ONCE`. One transaction decides them."""
+        """Send an event with others of this loop iteration, up to `_AT_ONCE`. One transaction decides them."""
         if not self._outgoing:
             self.home.loop.call_soon(self._send_all)
         self._outgoing.append(messages.said(message))

@@ -24,7 +24,7 @@ from typing import Any
 
 from epochfence.calls.call_log import CallLog, kind_of
 from epochfence.calls.finishing.tries_ledger import stored_ending
-from epochfence.calls.open_calls import Unfinished, UnfinishedCall, target_of
+from epochfence.calls.open_calls import OpenCalls, UnfinishedCall, target_of
 from epochfence.calls.run_state import Phase, Run
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id
@@ -53,7 +53,7 @@ _MOST_UNDO_CALLS = 10_000
 class OlderReplicas:
     """Give `work_after` each decision, before `unfinished` takes it."""
 
-    def __init__(self, calls: CallLog, unfinished: Unfinished) -> None:
+    def __init__(self, calls: CallLog, unfinished: OpenCalls) -> None:
         self._calls = calls
         self._unfinished = unfinished
         self._undo_calls: BoundedDict[str, int] = BoundedDict(_MOST_UNDO_CALLS)

@@ -2,7 +2,7 @@
 
 from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, Numbered
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef, UndoTurn
+from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry
 from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS
 
 _UPGRADE_MS = 7 * 24 * 3_600_000
@@ -22,7 +22,7 @@ async def has_barred_older_replicas(calls: CallLog, call: CallRef) -> bool:
     return _begins_with_the_bar(await turns.entries(await turns.head()))
 
 
-def _begins_with_the_bar(turns: list[Numbered[UndoTurn]]) -> bool:
+def _begins_with_the_bar(turns: list[Numbered[UndoLeaseEntry]]) -> bool:
     return bool(turns) and turns[0].entry == BARS_OLDER_REPLICAS
 
 

@@ -191,7 +191,7 @@ class Worker:
     _failure: BaseException | None = None
     """An exception from a callback, to be raised after the fetch."""
     _aborts_in_a_row = 0
-    _turn = 0
+    _first_task = 0
     _blocked_until = 0.0
     _restores_until_s = 0.0
     _offsets_took_s = 0.0
@@ -380,7 +380,7 @@ class Worker:
             self._take_back(str(error))
 
     def _decide_and_commit(self, fetched: int, must_commit: bool) -> None:
-        decided = self._decide(self._in_turn())
+        decided = self._decide(self._round_robin())
         is_dry = fetched == 0 and decided == 0
         if self._is_time_to_commit(is_dry or must_commit):
             if is_dry and self._writes_tables_later and self._transactions.is_short:
@@ -394,7 +394,7 @@ class Worker:
 
         A partition may take part only if one of its offsets is pending, because that makes its next owner wait.
         """
-        running = self._in_turn()
+        running = self._round_robin()
         busy = [task for task in running if task.has_uncommitted]
         idle = [task for task in running if not task.has_uncommitted][:_MAX_IDLE_PARTITIONS]
         offsets = [offset for task in busy for offset in self._offsets(task)]
@@ -449,12 +449,12 @@ class Worker:
             self._uncommitted_since = self._uncommitted_since or time.monotonic()
         return decided
 
-    def _in_turn(self) -> list[PartitionTask]:
+    def _round_robin(self) -> list[PartitionTask]:
         """The tasks that are not halted, each time beginning with another one, so that a full transaction treats all
         alike."""
         tasks = [task for task in self._tasks.values() if task.number not in self._halts.reasons]
-        self._turn = (self._turn + 1) % max(1, len(tasks))
-        return tasks[self._turn :] + tasks[: self._turn]
+        self._first_task = (self._first_task + 1) % max(1, len(tasks))
+        return tasks[self._first_task :] + tasks[: self._first_task]
 
     def _decide_task(self, task: PartitionTask, now_ms: int) -> int:
         ends = self._fetcher.look_at_ends(task)

@@ -120,8 +120,8 @@ class Undoer:
         earlier = self.waiting.get(effect.call_id)
         call = calls.unfinished.calls[call_id]
         now_ms = calls.log.now_ms()
-        own_machines_turn_until_ms = (call.opened_ms or call.given_up_ms or 0) + call.timeout_in_log_ms
-        if values.get("by") != self._daemon and now_ms < own_machines_turn_until_ms:
+        head_start_until_ms = (call.opened_ms or call.given_up_ms or 0) + call.timeout_in_log_ms
+        if values.get("by") != self._daemon and now_ms < head_start_until_ms:
             return False
         self._require_same_data(server, values)
         if earlier is not None and asyncio.get_running_loop().time() < earlier.until_s:

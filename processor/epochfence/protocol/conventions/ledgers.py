@@ -15,7 +15,7 @@ and it skips an entry that has none of the ledger's types.
 | `key_use` | the oldest call with a key's id that may have an effect |
 | `equal` | the calls that came after the undo of an equal call |
 | `heartbeats` | the heartbeats of a call |
-| `undos` | the turns to run the undo of a call |
+| `undos` | the leases to run the undo of a call |
 | `reach` | where the log has the calls of a rollback, or of the undo of an outer call |
 | `undo_opened` | none. The undo of a success closes the ledger |
 
@@ -476,8 +476,8 @@ def start(call: CallRef) -> Ledger[StartEntry]:
 
 
 @dataclass(frozen=True, slots=True)
-class UndoTurn:
-    """The state of a compensation after a process has taken or ended a turn to run it. Times are the log's."""
+class UndoLeaseEntry:
+    """The state of a compensation after a process has taken or released its lease. Times are the log's."""
 
     key: str = ""
     """The idempotency key of the compensation. A late answer gives it a new key, and `done` begins again."""
@@ -492,7 +492,7 @@ class UndoTurn:
     refused_epoch: int | None = None
     """The epoch of the compensation that was refused. Version 0.3.0 wrote none."""
     failed_try: int = 0
-    """If the turn has ended with a failure: the `seq` of the dispatch or failure that its try has followed."""
+    """If the lease has ended with a failure: the `seq` of the dispatch or failure that its try has followed."""
     failed_ms: int = 0
 
     def to_fields(self) -> dict[str, Any]:
@@ -523,9 +523,9 @@ class UndoTurn:
         )
 
 
-def undos(compensated: CallRef) -> Ledger[UndoTurn]:
-    """The ledger of a compensation's turns. Each entry is appended with an expected count."""
-    return Ledger(f"undos/{compensated}", UndoTurn.from_fields)
+def undos(compensated: CallRef) -> Ledger[UndoLeaseEntry]:
+    """The ledger of a compensation's leases. Each entry is appended with an expected count."""
+    return Ledger(f"undos/{compensated}", UndoLeaseEntry.from_fields)
 
 
 # ---- reach and undo_opened ------------------------------------------------------------------------------------------

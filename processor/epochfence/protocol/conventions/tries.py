@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Self
 
-from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger, UndoTurn
+from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger, UndoLeaseEntry
 
 FIRST_LEASE = -1
 """A value of `runs_until_ms` from a writer that did not know the timeout.
@@ -16,7 +16,7 @@ FIRST_LEASE = -1
 The first try then keeps the lease that it had without an entry.
 """
 
-BARS_OLDER_REPLICAS = UndoTurn(runs_until_ms=2**62)
+BARS_OLDER_REPLICAS = UndoLeaseEntry(runs_until_ms=2**62)
 """The first entry in the call's ledger `undos`, written before the first entry of its tries, or earlier.
 
 It is a turn that never ends. Version 0.3.0 does not know finishing, and it runs no undo during another process's turn.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from epochfence.agents import Fence, fenced, this_call
 from epochfence.agents.scope import call_sites
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.by_an_operator import PersonsUndo
+from epochfence.calls.rollback.by_an_operator import OperatorRollback
 from epochfence.testing import MemoryCluster
 from tests.support.replicas.holds.model import Model
 from tests.support.replicas.machines import Machine
@@ -96,7 +96,7 @@ class World:
         """The state of each call in the lines of `epochfence undo`."""
         call_id = None if request.call is None else self.started[request.call]
         async with self.cluster.connect() as connection:
-            asked = PersonsUndo(CallLog(connection, "operator", 30_000))
+            asked = OperatorRollback(CallLog(connection, "operator", 30_000))
             if request.do == "undo":
                 await asked.choose_call(call_id)
             else:

@@ -25,7 +25,7 @@ from epochfence.protocol.conventions.ledgers import (
     Reach,
     RollbackBegun,
     StartEntry,
-    UndoTurn,
+    UndoLeaseEntry,
     as_label,
 )
 from epochfence.protocol.conventions.tries import Ending, Tries
@@ -104,10 +104,10 @@ STORED = [
     (HOLDS, EarlierMark(), '{"withheld": true}'),
     (LAST_RELEASED, holds.LastReleased("c", "t", 12), '{"call": "c", "tool": "t", "note": 12}'),
     (WITHHELD, NoFields(), "{}"),
-    (UNDOS, UndoTurn("k", 1), '{"key": "k", "done": 1, "doubt_until_ms": 0}'),
+    (UNDOS, UndoLeaseEntry("k", 1), '{"key": "k", "done": 1, "doubt_until_ms": 0}'),
     (
         UNDOS,
-        UndoTurn("k", 1, 2, 3, "no", 4),
+        UndoLeaseEntry("k", 1, 2, 3, "no", 4),
         '{"key": "k", "done": 1, "doubt_until_ms": 2, "runs_until_ms": 3, "refused": "no", "refused_epoch": 4}',
     ),
     (TRIES, Tries(), '{"begun": 1, "runs_until_ms": 0, "lands_until_ms": 0, "ending": null, "answer_seq": null}'),

@@ -7,7 +7,7 @@ import pytest
 from epochfence.agents import fenced
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import WhyNotUndone
-from epochfence.calls.rollback.by_an_operator import NO_TOOL, UNFINISHED, PersonsUndo
+from epochfence.calls.rollback.by_an_operator import NO_TOOL, UNFINISHED, OperatorRollback
 from epochfence.clients.operator import Operator
 from epochfence.protocol.conventions.relations import undo_id
 from tests.support.logs.shop import scene
@@ -17,7 +17,7 @@ HELD = "another call or transaction has got its answer by its key"
 
 async def person(shop):
     connection = await shop.stack.enter_async_context(shop.cluster.connect())
-    return PersonsUndo(CallLog(connection, "operator", 30_000))
+    return OperatorRollback(CallLog(connection, "operator", 30_000))
 
 
 async def chosen(shop):
