@@ -45,8 +45,9 @@ _ANSWER_S = 10.0
 _REFUSAL_HOLDS_S = 10.0
 """A service that is not ready gets no calls, so no later event may come to show that the disk has room again."""
 _TRIES = 5
-_AT_ONCE = 32
-"""This many events are sent before the event loop goes on, so that the processor can already decide them."""
+_AT_ONCE = 128
+"""This many events are sent before the event loop goes on, so that the processor can already decide them. A smaller
+batch answers no sooner, and costs more syncs of the disk."""
 _LIVE_MOST = 5_000
 _LIVE_MOST_BYTES = 8 << 20
 """If a reader has more decisions waiting, it reads them from the file instead."""
