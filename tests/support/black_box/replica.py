@@ -52,9 +52,12 @@ class Replica:
 
         async def undo(call):
             self._on_call.note_start("undo", call.run.call_id)
+            stalls_first = self._plan.has_operator and options.resource and not self._backend.has(call.run.call_id)
+            if stalls_first:
+                await self._backend.stall()  # an operator may say "done" now, and the next call must still wait
             await self._send(self._backend.undo, self._row(call.args["job"]), call.key, call.before)
-            if self._plan.has_operator:
-                await self._backend.stall()  # after the write: no operator can stop a request on its way
+            if self._plan.has_operator and not stalls_first:
+                await self._backend.stall()  # after the write: an operator's "keep" cannot stop a request on its way
 
         async def lookup(call):
             return await self._send(self._backend.find, call.key)
