@@ -35,11 +35,11 @@ class Section(NamedTuple):
 
 SECTIONS = {
     "machine": Section(machine.section, 1),
-    "latency": Section(latency.section, 2, uses_warm_broker=True),
+    "latency": Section(latency.section, 10, uses_warm_broker=True),
     "turn": Section(turn_latency.section, 4, uses_warm_broker=True),
     "catch-up": Section(catch_up.section, 3, uses_warm_broker=True),
-    "small": Section(partial(throughput.section, SMALL), 2),
-    "start": Section(start.section, 5),
+    "small": Section(partial(throughput.section, SMALL), 5),
+    "start": Section(start.section, 11),
     "call": Section(release_comparison.section, 3),
     "rollback": Section(rollback.section, 3),
     "mcp": Section(mcp_latency.section, 2),
@@ -61,7 +61,7 @@ def prepare(sections: list[str]) -> None:
     stage.broker_jars()
     if {"small", "large", "latency"} & set(sections):
         java_program.command([])
-    if {"release", "start", "call", "rollback", "mcp"} & set(sections):
+    if {"latency", "small", "release", "start", "call", "rollback", "mcp"} & set(sections):
         earlier_release.compiled_package()
     if "durable" in sections:
         compare.python_of_peers()

@@ -3,10 +3,10 @@
 import sys
 import uuid
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from bench.harness import java_program
+from bench.harness import earlier_release, java_program
 from bench.harness.processes import ROOT
 from bench.harness.report import count
 from bench.harness.stage import Stage
@@ -14,6 +14,8 @@ from bench.harness.stage import Stage
 _OWN_JAVA_OPTIONS = {"JDK_JAVA_OPTIONS": ""}
 """Inherited options would change what is measured, and Java does not start with two collectors."""
 _HEAP = ("-Xms4g", "-Xmx4g")
+
+RELEASED = f"release {earlier_release.RELEASE}"
 
 
 @dataclass(frozen=True)
@@ -29,6 +31,12 @@ class Contestant:
     environment: dict[str, str] = field(default_factory=dict)
     decides: bool = True
     """False if it only copies its inputs."""
+
+
+def released(workers: int) -> Contestant:
+    """The processor of the last release, compiled."""
+    package = {"PYTHONPATH": str(earlier_release.compiled_package())}
+    return replace(ours(workers), name=RELEASED, environment=package)
 
 
 def pass_through() -> Contestant:

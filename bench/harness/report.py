@@ -14,6 +14,7 @@ README = ROOT / "README.md"
 RATIO_TO_STREAMS = re.compile(r"[\d.]+(?: to [\d.]+)? times the warm rate of Kafka Streams")
 """The README repeats these words of the section `small`."""
 END = "<!-- end of the measured part -->"
+_ROUNDS_FOR_QUARTILES = 5
 MOST_SPREAD = 1.3
 """A median is noise if its highest round is more than this times its lowest."""
 
@@ -51,11 +52,17 @@ def steady(rounds: Iterable[float | None]) -> float | None:
 
 
 def figure(rounds: Iterable[float | None]) -> Cell:
-    """The median of the rounds, or their range if they differ too much. None if a round has no figure."""
+    """The median of the rounds, or their range if they differ too much. None if a round has no figure.
+
+    A range would grow with each round. So of five or more, the lowest and the highest quarter are left out.
+    """
     given = list(rounds)
     values = [float(value) for value in given if value is not None and value > 0]
     if not values or len(values) < len(given):
         return None
+    if len(values) >= _ROUNDS_FOR_QUARTILES:
+        quarter = len(values) // 4
+        values = sorted(values)[quarter:-quarter]
     return steady(values) or f"{cell(min(values))} to {cell(max(values))}"
 
 

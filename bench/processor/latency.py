@@ -4,16 +4,22 @@ Open loop: events begin on a fixed schedule, so that a stall is felt by every ev
 Each program is warmed up first with events that are not counted. Each decision is checked. A rate at which decisions
 come ever later is no rate for that program.
 
+A broker keeps getting faster for minutes, and by more than the programs differ. So all programs stay running, and get
+their load one at a time, in short rounds with a rotating order.
+
     python -m bench latency
 """
 
 import math
 import statistics
+import tempfile
 import time
 import uuid
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,7 +28,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from bench.calls.client_latency import quantiles
 from bench.harness import machine
 from bench.harness.backlog import WrongRunError
-from bench.harness.contestants import Contestant, kafka_streams, ours, pass_through
+from bench.harness.contestants import RELEASED, Contestant, kafka_streams, ours, pass_through, released
 from bench.harness.processes import running
 from bench.harness.report import Cell, cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
@@ -35,7 +41,7 @@ from epochfence.wire.routing import partition_of
 
 RATES = [100, 1_000, 10_000]
 _STREAMS = "Kafka Streams"
-_ROUND_S = 3.0
+_ROUND_S = 1.5
 _UNCOUNTED_S = 0.5
 _TIMEOUT_MS = 3_600_000
 """Longer than the bench: no watchdog adds events to those that are counted."""
@@ -184,12 +190,9 @@ def tool_calls(calls: int, partitions: int) -> Iterator[Ready]:
 
 
 def contestants() -> list[Contestant]:
-    """The programs in the order of their runs. epochfence is first, so a warmer broker can only favour the others.
-
-    Kafka Streams commits by the clock, and its best interval depends on the rate. So it runs with two.
-    """
+    """Kafka Streams commits by the clock, and its best interval depends on the rate. So it runs with two."""
     streams = [replace(kafka_streams(1, ms), name=f"{_STREAMS}, {ms} ms") for ms in (1, 10)]
-    return [ours(1), pass_through(), *streams]
+    return [ours(1), released(1), pass_through(), *streams]
 
 
 def section(rounds: int, few: bool) -> str | None:
@@ -198,14 +201,18 @@ def section(rounds: int, few: bool) -> str | None:
     busy: list[float] = []
     measured: Measured = {}
     bootstrap, directory = WARM_BROKER.get(few)
-    for who in contestants():
-        stage = new_stage("latency", bootstrap)
-        busy.append(machine.busy_share())
-        with running(who.name, who.command(stage, directory), directory, who.readies, who.environment):
+    programs = deque((who, new_stage("latency", bootstrap)) for who in contestants())
+    with ExitStack() as stack:
+        for who, stage in programs:
+            folder = Path(tempfile.mkdtemp(dir=directory))
+            stack.enter_context(running(who.name, who.command(stage, folder), folder, who.readies, who.environment))
             warm_up(stage, share * (_JVM_WARM_UP_S if who.name.startswith(_STREAMS) else _WARM_UP_S))
-            for rate in RATES[: 1 if few else None]:
-                found = [events_in_time(stage, rate, share * _ROUND_S, who.decides) for _ in range(rounds)]
-                measured[rate, who.name] = [quantiles(times) if times else None for times in found]
+        for _ in range(rounds):
+            busy.append(machine.busy_share())
+            for rate, (who, stage) in product(RATES[: 1 if few else None], programs):
+                times = events_in_time(stage, rate, share * _ROUND_S, who.decides)
+                measured.setdefault((rate, who.name), []).append(quantiles(times) if times else None)
+            programs.rotate()
     if not few and not machine.was_quiet(busy):
         return None
     said = f"{count(rounds, 'round')} of {_ROUND_S:g} s. {machine.conditions(busy)}"
@@ -217,13 +224,20 @@ def ratios_to_streams(measured: Measured) -> str:
     p50s = {
         key: statistics.median(one["p50"] if one else math.inf for one in rounds) for key, rounds in measured.items()
     }
+    said = f"The ratio of epochfence's p50 to the better one of Kafka Streams is {_ratios(p50s, ours(1).name)}."
+    if any(name == RELEASED for _, name in p50s):
+        said += f" For {RELEASED} it is {_ratios(p50s, RELEASED)}."
+    return said
+
+
+def _ratios(p50s: dict[tuple[int, str], float], program: str) -> str:
     ratios = []
-    for rate in sorted({rate for rate, _ in measured}):
+    for rate in sorted({rate for rate, _ in p50s}):
         best = min(p50 for (at, name), p50 in p50s.items() if at == rate and name.startswith(_STREAMS))
-        ratio = p50s[rate, ours(1).name] / best
+        ratio = p50s[rate, program] / best
         if 0 < ratio < math.inf:
             ratios.append(f"{cell(ratio)} at {rate:,}")
-    return f"The ratio of epochfence's p50 to the better one of Kafka Streams is {', '.join(ratios)} events/s."
+    return f"{', '.join(ratios)} events/s"
 
 
 def render(measured: Measured) -> str:

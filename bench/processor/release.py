@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench.harness import earlier_release, machine, made_table
-from bench.harness.contestants import Contestant, ours
+from bench.harness.contestants import Contestant, ours, released
 from bench.harness.processes import running
 from bench.harness.report import Cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
@@ -26,8 +26,7 @@ Figures = dict[str, list[float | None]]
 
 def contestants() -> list[Contestant]:
     """One worker of each, the release first."""
-    package = {"PYTHONPATH": str(earlier_release.compiled_package())}
-    return [replace(ours(1), name=earlier_release.RELEASE, environment=package), replace(ours(1), name="this version")]
+    return [replace(released(1), name=earlier_release.RELEASE), replace(ours(1), name="this version")]
 
 
 def start(who: Contestant, stage: Stage, directory: Path) -> tuple[float, int]:
@@ -55,9 +54,9 @@ def starts(who: list[Contestant], calls: int, rounds: int, bootstrap: str, direc
 
 def row(what: str, figures: Figures) -> list[Cell]:
     """The figures of the release and of this version, and the second one divided by the first, round by round."""
-    released, now = figures.values()
-    ratios = [mine / theirs if mine and theirs else None for theirs, mine in zip(released, now, strict=True)]
-    return [what, figure(released), figure(now), figure(ratios)]
+    earlier, now = figures.values()
+    ratios = [mine / theirs if mine and theirs else None for theirs, mine in zip(earlier, now, strict=True)]
+    return [what, figure(earlier), figure(now), figure(ratios)]
 
 
 def _of_runs(runs: list[Run], field: str) -> Figures:

@@ -17,7 +17,7 @@ from typing import Any
 
 from bench.harness import machine
 from bench.harness.backlog import Backlog, fill
-from bench.harness.contestants import Contestant, kafka_streams, ours, pass_through, profiled
+from bench.harness.contestants import Contestant, kafka_streams, ours, pass_through, profiled, released
 from bench.harness.processes import running
 from bench.harness.report import Cell, cell, count, figure, positive, table
 from bench.harness.stage import broker, new_stage
@@ -82,7 +82,7 @@ def describe(run: Run) -> str:
 def contestants(mix: Mix) -> list[Contestant]:
     """Those of the page, in the order of a round. Each program has a worker or a thread for each of two cores."""
     if mix is SMALL:
-        return [pass_through(), ours(2), kafka_streams(2)]
+        return [pass_through(), released(2), ours(2), kafka_streams(2)]
     if mix is LARGE:
         return [ours(2), kafka_streams(2)]
     return [pass_through(), ours(2)]

@@ -316,3 +316,8 @@ def test_noisy_latency_is_a_range_and_a_row_without_figures_is_left_out() -> Non
     table = latency.render(measured)
     assert "| noisy | 5.0 to 10 | 50 to 90 |" in table
     assert "incomplete" not in table
+
+
+def test_many_rounds_give_the_range_of_their_middle_half():
+    assert report.figure([1, 10, 11, 12, 90]) == 11
+    assert report.figure([1, 2, 10, 11, 12, 20, 80, 90]) == "10 to 20"
