@@ -64,6 +64,13 @@ def test_the_judge_notices_a_check_before_the_wait(function):
         assert any(f"the {function} of" in each.get("started after it was resolved", "") for each in faults)
 
 
+@pytest.mark.parametrize("seed", [204, 344])
+def test_a_call_must_wait_for_the_running_undo_of_a_resolved_one(seed):
+    assert play(seed, has_operator=True).faults == []
+    with mock.patch("epochfence.calls.resources.Resources._is_undo_running", return_value=False):
+        assert play(seed, has_operator=True).faults
+
+
 def test_reused_ids_merge_no_requests():
     assert {seed: faults for seed in (*range(100), 1819, 1982, 2825) if (faults := play_reused_ids(seed).faults)} == {}
 

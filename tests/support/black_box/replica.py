@@ -8,6 +8,7 @@ import httpx
 
 from epochfence.agents import NotDone, fenced, this_call
 from tests.support.black_box.plan import MAX_TIMEOUT_S, SETTLE_S, TIMEOUT_S
+from tests.support.replicas.machines import outside
 
 _SLACK_S = 0.3
 """A tool's timeout begins a few requests to the log before its function does."""
@@ -54,7 +55,9 @@ class Replica:
             self._on_call.note_start("undo", call.run.call_id)
             stalls_first = self._plan.has_operator and options.resource and not self._backend.has(call.run.call_id)
             if stalls_first:
-                await self._backend.stall()  # an operator may say "done" now, and the next call must still wait
+                if call.run.call_id in self._on_call.open_calls():
+                    outside(self._on_call.resolve(call.run.call_id))
+                await self._backend.stall()  # the operator says "done" now, and the next call must still wait
             await self._send(self._backend.undo, self._row(call.args["job"]), call.key, call.before)
             if self._plan.has_operator and not stalls_first:
                 await self._backend.stall()  # after the write: an operator's "keep" cannot stop a request on its way
