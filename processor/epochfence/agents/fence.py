@@ -56,6 +56,7 @@ from epochfence.system.asyncio_compat import timeout
 from epochfence.system.event_loops import running_loop
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, closed_at_the_end, limit_wait_at_exit
+from epochfence.system.threads import in_thread
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings
@@ -158,7 +159,7 @@ class Fence(WholeRuns):
         async with AsyncExitStack() as stack:
             opened = await _connected(connection, stack)
             if isinstance(journal, str | os.PathLike):
-                journal = stack.enter_context(FileJournal(Path(journal)))
+                journal = stack.enter_context(await in_thread(FileJournal, Path(journal)))
             limits = {"answer_timeout_ms": answer_timeout_ms, "wait_timeout_ms": wait_timeout_ms}
             named: dict[str, Any] = {"name": name or "agent", "agent": agent, "on_attention": on_attention, **limits}
             opening = Calls.open(opened, in_core, journal=journal, **named)

@@ -14,6 +14,7 @@ _EARLIER_FOLDER = "compat/schemas"
 _TOPIC_SUFFIX = ".yaml"
 
 
+@cache
 def schema_text(name: str) -> str:
     """The JSON text of a schema, by the name of its file without the ending: `tool_call`.
 
@@ -23,6 +24,12 @@ def schema_text(name: str) -> str:
         raise KeyError(f"no schema {name!r}; there are {', '.join(schema_names())}")
     folder = "schemas" if name in schema_names() else _EARLIER_FOLDER
     return _folder(folder).joinpath(name.removeprefix(f"{_EARLIER}/") + _SCHEMA_SUFFIX).read_text("utf-8")
+
+
+def preload_schemas() -> None:
+    """Read all schemas, so that the first event of each kind needs no file."""
+    for name in (*schema_names(), *earlier_schema_names()):
+        schema_text(name)
 
 
 @cache

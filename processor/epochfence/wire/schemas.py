@@ -7,7 +7,7 @@ from typing import Any
 
 from epochfence.protocol import decisions, events, records, vocabulary
 from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
-from epochfence.wire.data_files import schema_text
+from epochfence.wire.data_files import preload_schemas, schema_text
 
 INPUT_TOPICS = ("tool-calls", "timeouts", "results", "compensations")
 """The four input topics without their prefix, in the order in which a checkpoint lists them."""
@@ -68,3 +68,6 @@ def load_schema(name: str) -> dict[str, Any]:
     """A schema from schemas/ as parsed JSON, by the name of its file, such as `tool_call`. Do not change it."""
     schema: dict[str, Any] = json.loads(schema_text(name))
     return schema
+
+
+preload_schemas()  # at the import, because a client first uses them on its event loop
