@@ -47,7 +47,7 @@ _REFUSAL_HOLDS_S = 10.0
 _TRIES = 5
 _AT_ONCE = 128
 """This many events are sent before the event loop goes on, so that the processor can already decide them. A smaller
-batch answers no sooner, and costs more syncs of the disk."""
+batch costs more CPU time and syncs of the disk. It raises a bare planner's peak rate, but not that of fenced calls."""
 _LIVE_MOST = 5_000
 _LIVE_MOST_BYTES = 8 << 20
 """If a reader has more decisions waiting, it reads them from the file instead."""
