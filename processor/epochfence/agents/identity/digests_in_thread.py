@@ -52,8 +52,9 @@ async def digests_in_thread(tool: FencedTool, name_in_log: str, arguments: dict[
 def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
     if tool.unlogged:
         return True
-    objects = (value for name, value in arguments.items() if name != "self" and not isinstance(value, str | int))
-    return any(list(secrets_in(value)) for value in objects if not is_context(value))
+    values = (value for name, value in arguments.items() if name != "self" and name not in tool.contexts)
+    objects = (value for value in values if not isinstance(value, str | int) and not is_context(value))
+    return any(list(secrets_in(value)) for value in objects)
 
 
 def _must_start_at_once(site: call_sites.CallSite | None) -> bool:
