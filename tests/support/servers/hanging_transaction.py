@@ -10,7 +10,7 @@ import socket
 import struct
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 from kafka.admin import KafkaAdminClient
@@ -64,16 +64,21 @@ def _produce(bootstrap: str, topic: str, partition: int, batch: bytes) -> int:
 
 
 def commit_too_early(bootstrap: str, transactional_id: str) -> None:
-    """What a late EndTxn does: it commits the transaction that is open now. The broker is a single one."""
-    admin = KafkaAdminClient(bootstrap_servers=bootstrap)
-    try:
+    """What a late EndTxn does: it commits the transaction that is open now. The broker is a single one.
+
+    The broker answers before it writes the markers, and commits all records that arrive until then. So this waits for
+    the markers.
+    """
+    with closing(KafkaAdminClient(bootstrap_servers=bootstrap)) as admin:
         producer = admin.describe_transactions([transactional_id])[transactional_id]
-    finally:
-        admin.close()
-    body = _text(transactional_id) + struct.pack(">qh?", producer.producer_id, producer.producer_epoch, True)
-    # The time that it throttles us, and the code.
-    (code,) = struct.unpack_from(">h", _answer(bootstrap, _END_TXN, 1, body), 4)
-    assert code == 0, f"the broker answers {code}"
+        body = _text(transactional_id) + struct.pack(">qh?", producer.producer_id, producer.producer_epoch, True)
+        # The time that it throttles us, and the code.
+        (code,) = struct.unpack_from(">h", _answer(bootstrap, _END_TXN, 1, body), 4)
+        assert code == 0, f"the broker answers {code}"
+        deadline = time.monotonic() + _TIMEOUT_S
+        while (state := admin.describe_transactions([transactional_id])[transactional_id].state) != "CompleteCommit":
+            assert time.monotonic() < deadline, f"the transaction stays in the state {state}"
+            time.sleep(0.02)
 
 
 def _answer(bootstrap: str, api_key: int, version: int, body: bytes) -> bytes:
