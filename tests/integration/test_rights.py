@@ -464,7 +464,12 @@ def test_without_any_right_something_fails_and_names_it(topics: SecureBroker) ->
 
 
 async def open_a_call(connection: Any) -> None:
-    await Planner(connection, "agent", answer_timeout_ms=1).open("book", timeout_ms=LONG_MS)
+    """No processor answers, so this ends when the cluster has the call."""
+    opening = asyncio.ensure_future(Planner(connection, "agent").open("book", timeout_ms=LONG_MS))
+    while not connection._written:
+        assert not opening.done(), opening.result()
+        await asyncio.sleep(0.01)
+    opening.cancel()
 
 
 @pytest.mark.parametrize(
