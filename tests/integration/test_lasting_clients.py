@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -113,9 +114,12 @@ def test_a_quiet_topic_costs_no_consumer(corner: Corner) -> None:
     consumer.close()
 
 
+@pytest.mark.parametrize("is_callback_late", [False, True])
 def test_an_admin_client_that_got_no_answer_is_another_one_the_next_time(
-    corner: Corner, monkeypatch: pytest.MonkeyPatch
+    corner: Corner, monkeypatch: pytest.MonkeyPatch, is_callback_late: bool
 ) -> None:
+    if is_callback_late:  # a future wakes its caller before it runs its callbacks
+        monkeypatch.setattr(Future, "add_done_callback", lambda *_: None)
     opened: list[AdminClient] = []
 
     def lost(config: dict[str, Any]) -> AdminClient:

@@ -332,6 +332,12 @@ class _AdminRequests:
         self.note(future.exception())
         self.open.discard(future)
 
+    def note_finished(self) -> None:
+        """A future wakes its caller before it runs its callbacks, so a retry may come before `_done`."""
+        for future in list(self.open):
+            if future.done() and not future.cancelled():
+                self._done(future)
+
     def note(self, error: BaseException | None) -> None:
         if isinstance(error, KafkaException) and error.args[0].code() in NO_ANSWER:
             self.had_no_answer = True
@@ -377,6 +383,7 @@ class _LastingAdmin(ClientOwner):
         first."""
         asking: Future[None] = Future()  # while it is open, no other thread drops the client
         with self._lock:
+            self._requests.note_finished()
             if self._requests.had_no_answer or time.monotonic() - self._asked_at_s > _IDLE_S:
                 self._requests = _AdminRequests()
             self._drop_earlier()
