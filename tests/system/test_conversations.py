@@ -49,3 +49,16 @@ def test_the_judge_finds_each_kind_of_fault(read, rolled_back_to, held, with_a_p
 def test_the_judge_finds_a_permit_that_is_missing_or_left(permits, trips, fault) -> None:
     rows = {"permit 0": permits, "c1-1 needs permit 0 with ticket 3": trips}
     assert faults_of_permits(rows, set()) == ({"permit 0": [fault]} if fault else {})
+
+
+@pytest.mark.parametrize(
+    ("discarded", "read", "held", "faults"),
+    [
+        ("c1-1", [], [], []),
+        ("c1-1", [ADDED, TAKEN_BACK], [], []),
+        ("c1-1", [ADDED], [["c1-1", 5]], ["c1-1 has outlived an edit (ticket 5)"]),
+        ("c1-2", [ADDED, TAKEN_BACK], [], ["c1-1 is missing (ticket 5)"]),
+    ],
+)
+def test_the_judge_finds_an_edit_that_has_undone_too_little_or_too_much(discarded, read, held, faults) -> None:
+    assert faults_of(Transcript("c1", read, discarded=[discarded]), {"cart 1": held}, set()) == faults

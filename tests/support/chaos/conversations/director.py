@@ -20,7 +20,7 @@ from tests.support.chaos.conversations.shop import Shop
 from tests.support.processes.verbs import ROOT, environment
 
 FRAMEWORKS = ("langgraph", "pydantic-ai", "openai-agents")
-INGREDIENTS = ("resource", "durable before", "last undo", "restoring", "exclusive undo", "holds")
+INGREDIENTS = ("resource", "durable before", "last undo", "restoring", "exclusive undo", "holds", "after_turn")
 _NEIGHBOURS = 4
 """So many conversations share a shelf, and a permit."""
 _FEW, _MANY, _ROUND_TRIP_S = 40, 250, 0.35
@@ -45,6 +45,8 @@ class Plan:
     """The option of the tools that send mails. All other tools are undone in doubt."""
     kill_every: int = 60
     """A replica is killed each time that so many more turns have begun."""
+    edit_share: float = 0
+    """The share of the conversations with turn ids whose user edits the second message."""
 
 
 @dataclass
@@ -147,6 +149,9 @@ class Director:
             return tool, f"box {item}" if tool == "add_bundle" else row, item
 
         await self._turn(framework, transcript, [wish(), wish()], chance)
+        if transcript.has_ids and random.Random(f"{self._plan.seed} edit {number}").random() < self._plan.edit_share:
+            await self._send_and_discard(framework, transcript, [wish(), wish()])
+            await self._turn(framework, transcript, [wish()], chance)
         is_rolled_back = chance.random() < 0.2
         if is_rolled_back:
             await self._roll_back(transcript)
@@ -161,31 +166,54 @@ class Director:
             framework = self._plan.frameworks[number % len(self._plan.frameworks)]
             await self._turn(framework, transcript, [], random.Random(number))
 
-    async def _turn(self, framework: str, transcript: Transcript, wishes: list, chance: random.Random) -> None:
-        counts = self._result.counts
-        counts["turns"] += 1
-        transcript.mails += [item for tool, _, item in wishes if tool in MAIL_TOOLS]
-        if counts["turns"] % self._plan.kill_every == 0:
+    async def _send_and_discard(self, framework: str, transcript: Transcript, wishes: list) -> None:
+        """The Edit button. The user presses it when the turn has ended, or when its replica has died."""
+        history = self._folder / transcript.name
+        kept = history.read_bytes()
+        try:
+            await self._order(tries=0, **self._next_turn(framework, transcript, wishes))
+        except ConnectionError:
+            self._result.counts.update(["interrupted turns", "edits of interrupted turns"])
+        self._result.counts["edits"] += 1
+        await self._until_rolled_back(transcript, after_turn=transcript.stored_turn)
+        transcript.discarded += [item for _, _, item in wishes]
+        for sqlite_file in self._folder.glob(f"{transcript.name}-*"):
+            sqlite_file.unlink()
+        history.write_bytes(kept)
+
+    def _next_turn(self, framework: str, transcript: Transcript, wishes: list) -> dict:
+        """Count a turn, and return its order."""
+        self._result.counts["turns"] += 1
+        if self._result.counts["turns"] % self._plan.kill_every == 0:
             self._kill_is_due.set()
-        order = {"framework": framework, "conversation": transcript.name, "said": WISHES + json.dumps(wishes)}
-        order["ids"] = {"turn": transcript.turns + 1, "after": transcript.turns or None} if transcript.has_ids else {}
         transcript.turns += 1
+        ids = {"turn": transcript.turns, "after": transcript.stored_turn} if transcript.has_ids else {}
+        order = {"do": "turn", "framework": framework, "conversation": transcript.name, "ids": ids}
+        return order | {"said": WISHES + json.dumps(wishes), "seed": str(self._plan.seed)}
+
+    async def _turn(self, framework: str, transcript: Transcript, wishes: list, chance: random.Random) -> None:
+        transcript.mails += [item for tool, _, item in wishes if tool in MAIL_TOOLS]
+        order = self._next_turn(framework, transcript, wishes)
         for tries in range(_TRIES):
             with suppress(ConnectionError):
-                transcript.read = await self._order(do="turn", seed=str(self._plan.seed), tries=tries, **order)
+                transcript.read = await self._order(tries=tries, **order)
+                transcript.stored_turn = transcript.turns
                 return
-            counts["interrupted turns"] += 1
+            self._result.counts["interrupted turns"] += 1
             if chance.random() < 0.15:  # the dead replica's requests may still be on their way
                 await self._roll_back(transcript)
         raise AssertionError(f"{transcript.name} never ends: {self._result.errors[-1:]}")
 
     async def _roll_back(self, transcript: Transcript) -> None:
         self._result.counts["rollbacks"] += 1
+        await self._until_rolled_back(transcript)
+        transcript.rolled_back_to = self._shop.tickets
+        transcript.mails.clear()
+
+    async def _until_rolled_back(self, transcript: Transcript, **options: object) -> None:
         for _ in range(_TRIES):
             with suppress(ConnectionError):
-                await self._order(do="rollback", conversation=transcript.name)
-                transcript.rolled_back_to = self._shop.tickets
-                transcript.mails.clear()
+                await self._order(do="rollback", conversation=transcript.name, **options)
                 return
         raise AssertionError(f"the rollback of {transcript.name} never ends: {self._result.errors[-1:]}")
 

@@ -4,7 +4,8 @@ An item's name begins with that of its conversation: `c7-2`. A conversation is r
 
 - the shop has exactly the tickets that its model has read of, without those that it has read were taken back
 - the shop has no item twice
-- the shop has no ticket from before the conversation's rollback.
+- the shop has no ticket from before the conversation's rollback
+- the shop has no item of a message that the user has edited.
 
 A permit is shared by the trips of several conversations. The shop must have exactly the permits that its trips need.
 
@@ -31,6 +32,12 @@ class Transcript:
     """The items that the user has asked to mail since the last rollback."""
     turns: int = 0
     has_ids: bool = False
+    stored_turn: int | None = None
+    discarded: list[str] = field(default_factory=list)
+    """The items of the messages that the user has edited."""
+
+    def has_discarded(self, item: str) -> bool:
+        return any(_is_part(item, whole) for whole in self.discarded)
 
 
 def _is_part(item: str, whole: str) -> bool:
@@ -43,8 +50,9 @@ def _belief(transcript: Transcript) -> dict[int, str]:
     for item, ticket, taken_back in _TOLD.findall("\n".join(transcript.read)):
         if item:
             stand[int(ticket)] = item
-        for old in [one for one in stand if one <= transcript.rolled_back_to and _is_part(stand[one], taken_back)]:
-            del stand[old]
+        for old in [one for one in stand if _is_part(stand[one], taken_back)]:
+            if old <= transcript.rolled_back_to or transcript.has_discarded(stand[old]):
+                del stand[old]
     return stand
 
 
@@ -57,6 +65,8 @@ def faults_of(transcript: Transcript, rows: dict[str, list[list]], with_a_person
     for ticket, item in judged.items():
         if ticket <= transcript.rolled_back_to:
             faults.append(f"{item} has outlived a rollback (ticket {ticket})")
+        elif transcript.has_discarded(item):
+            faults.append(f"{item} has outlived an edit (ticket {ticket})")
         elif ticket not in stand:
             faults.append(f"{item} is unknown to the model (ticket {ticket})")
     return faults + [f"{item} was added twice" for item, count in Counter(judged.values()).items() if count > 1]

@@ -63,9 +63,11 @@ class Replica:
         await self._clerks[framework].turn(conversation, said, model, ids, is_retry=tries > 0)
         return model.read
 
-    async def rollback(self, conversation: str) -> str:
+    async def rollback(self, conversation: str, **options: int) -> str:
+        if self._setup["without"] == "after_turn":
+            options = {}
         try:
-            return str(await self._fence.rollback(conversation))
+            return str(await self._fence.rollback(conversation, **options))
         except UnknownConversationError:
             return "no calls"
 
