@@ -42,10 +42,9 @@ def test_a_full_disk_is_named_and_the_same_call_goes_on_when_there_is_room(folde
     async def scene() -> None:
         async with (
             connect(address(folder)) as connection,
-            Planner(connection, answer_timeout_ms=1_000, compensated_elsewhere=True) as planner,
+            Planner(connection, answer_timeout_ms=60_000, compensated_elsewhere=True) as planner,
         ):
-            async with Planner(connection, compensated_elsewhere=True) as patient:
-                assert isinstance(await patient.run(nothing, timeout_ms=60_000), Committed)
+            assert isinstance(await planner.run(nothing, timeout_ms=60_000), Committed)
             full.touch()
             unknown = await planner.run(nothing, call_id="7")
             assert isinstance(unknown, Unknown)
@@ -59,8 +58,10 @@ def test_a_full_disk_is_named_and_the_same_call_goes_on_when_there_is_room(folde
     with subprocess.Popen(command, env=kept, stdout=subprocess.PIPE) as processor:
         assert processor.stdout is not None
         assert processor.stdout.readline().startswith(b"ready")
-        run(scene)
-        processor.send_signal(signal.SIGTERM)
+        try:
+            run(scene)
+        finally:
+            processor.send_signal(signal.SIGTERM)
     proof = proof_of(folder / "agent.epochfence")
     assert (proof.holds, proof.counts["calls"]) == (True, 2)
 
@@ -85,7 +86,8 @@ def test_a_disk_that_fails_to_sync_loses_nothing_and_nothing_is_run_twice(
             connect(address(folder)) as connection,
             Planner(connection, answer_timeout_ms=3_000, compensated_elsewhere=True) as planner,
         ):
-            assert isinstance(await planner.run(tool, call_id="6", timeout_ms=60_000), Committed)
+            async with Planner(connection, answer_timeout_ms=60_000, compensated_elsewhere=True) as patient:
+                assert isinstance(await patient.run(tool, call_id="6", timeout_ms=60_000), Committed)
             bad.touch()
             assert isinstance(await planner.run(tool, call_id="7", timeout_ms=60_000), Unknown)
             bad.unlink()
