@@ -18,6 +18,8 @@ from tests.support.recipes.network import Fault
 
 SEED = 1
 TIMEOUT_S = 1.5
+TRANSFER_TIMEOUT_S = 5
+"""A late transfer is given up at once. The other tools finish their calls, and wait this long for them."""
 SETTLE_S = 1
 
 
@@ -33,12 +35,16 @@ def backend(started):
     return started
 
 
+def timeout_of(backend):
+    return TRANSFER_TIMEOUT_S if backend.tool.__name__ == "transfer" else TIMEOUT_S
+
+
 def begin_day(backend):
     backend.proxy.wait_until_quiet()
     backend.reset()
     backend.proxy.writes = 0
     backend.proxy.faults.clear()
-    backend.proxy.slow_s = TIMEOUT_S + 0.3
+    backend.proxy.slow_s = timeout_of(backend) + 0.3
 
 
 def workload(backend, calls, faults=()):
@@ -128,7 +134,7 @@ def test_a_day_with_lost_and_late_requests_has_each_wanted_effect_once(backend):
     assert len(set(backend.effects()) - set(told_done)) == 2, "without the fence, two faults leave a ghost write"
 
     begin_day(backend)
-    with MemoryFence.start([backend.tool], timeout=TIMEOUT_S, settle=SETTLE_S) as fence:
+    with MemoryFence.start([backend.tool], timeout=timeout_of(backend), settle=SETTLE_S) as fence:
         answers = {one[0]: fenced_call(fence, backend, *one) for one in day}
     backend.proxy.wait_until_quiet()
     assert not backend.proxy.faults
