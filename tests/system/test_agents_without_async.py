@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -89,6 +90,7 @@ def test_a_plain_agent_with_a_plain_tool(agent: Callable[[Fence, Any], list[str]
 
 def test_a_plain_tool_runs_on_after_a_timeout_of_its_framework_and_is_undone_when_it_ends() -> None:
     seats: dict[str, int] = {}
+    has_run_ended = threading.Event()
 
     def free(undo: Undo) -> None:
         seats.pop(undo.key, None)
@@ -96,7 +98,8 @@ def test_a_plain_tool_runs_on_after_a_timeout_of_its_framework_and_is_undone_whe
     @fenced(undo=free, timeout=20, settle=3_600)
     def book(seat: int) -> str:
         """Book a seat."""
-        time.sleep(2.5)
+        has_run_ended.wait(60)
+        time.sleep(0.5)  # the fence is closing by now
         seats[this_call().idempotency_key] = seat
         return f"seat {seat} is yours"
 
@@ -104,6 +107,7 @@ def test_a_plain_tool_runs_on_after_a_timeout_of_its_framework_and_is_undone_whe
         tools = [Tool(book, timeout=2)]
         agent = Agent(on_pydantic_ai.scripted([ASKS[0], "done"]), tools=tools, capabilities=[FenceCapability(fence)])
         ended = agent.run_sync("a seat, please")
+        has_run_ended.set()
     assert "Do not call it again" in str(ended.all_messages())
     assert seats == {}
 
