@@ -5,6 +5,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from tests.support.servers.cluster import Cluster
+from tests.support.servers.corner import until
 from tests.support.servers.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
@@ -28,6 +29,7 @@ def test_the_broker_keeps_what_exactly_once_needs(cluster: Cluster, prefix: str)
     live.begin_transaction()
     live.produce(topic, b"committed")
     live.commit_transaction(10)
+    until(lambda: _committed_values(cluster, topic) != [], "the broker has written the marker")
 
     assert _committed_values(cluster, topic) == [b"committed"]
 

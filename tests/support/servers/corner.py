@@ -32,6 +32,7 @@ from tests.support.servers.cluster import Cluster
 from tests.support.servers.topic_changes import delete_topic, set_topic
 
 _DECODER = OutputDecoder(NoLookup())
+_OUTPUTS = ("decisions", "epoch-table")
 Processor = TypeVar("Processor", bound=RunningProcessor)
 
 SILENCE_S = 45.0
@@ -245,11 +246,16 @@ class Corner:
 
     def ends(self) -> dict[tuple[str, int], int]:
         """The high watermarks of both outputs: they tell whether anything was written."""
-        return {
-            (name, partition): self.end(name, partition)
-            for name in ("decisions", "epoch-table")
-            for partition in range(self.partitions)
-        }
+        self.wait_for_markers(*_OUTPUTS)
+        return {(name, number): self.end(name, number) for name in _OUTPUTS for number in range(self.partitions)}
+
+    def wait_for_markers(self, *names: str) -> None:
+        """Wait until no transaction is open in these topics. A broker answers a commit before it writes the markers."""
+        places = [(name, number) for name in names for number in range(self.partitions)]
+        until(
+            lambda: all(self.end(*place, committed=True) == self.end(*place) for place in places),
+            f"no transaction is open in {names}",
+        )
 
     def transactional(self, name: str) -> Producer:
         """A producer of somebody else, ready to begin a transaction."""
@@ -336,6 +342,7 @@ class Corner:
 
     def check(self, load: Load | None = None, *, merge_order: bool = False) -> Report:
         """The independent check of everything in the topics, which must hold."""
+        self.wait_for_markers(*_OUTPUTS)
         report = check(self.bootstrap, self.prefix, merge_order=merge_order)
         assert report.ok, f"\n{report}"
         if load is not None:
