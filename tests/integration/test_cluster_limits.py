@@ -39,7 +39,7 @@ def test_a_backlog_drains_under_a_quota_and_the_log_the_metrics_and_the_doctor_n
         processor = started(corner, *ANY_PORT)
         until(lambda: "throttles the producer" in processor.stderr.read_text("utf-8"), "the log names the quota")
         port = ports(processor)["main-0"]
-        assert samples(port)["epochfence_throttled_seconds_total"]["producer",] > 0
+        until(lambda: samples(port)["epochfence_throttled_seconds_total"]["producer",] > 0, "the metrics name it")
         with (corner.directory / "epochfence.toml").open("a") as settings:
             settings.write(f'metrics_address = "127.0.0.1:{port}"\n')
         said = json.loads(verb(corner, "doctor", "--json", f"--config={settings.name}").stdout)
