@@ -141,6 +141,8 @@ def test_a_standby_that_no_commit_waits_for_is_told_or_refused(
 ) -> None:
     engine = create_engine(url(primary.port))
     with standby.follow():
+        with primary.connect(autocommit=True) as connection:  # a standby answers before it has reached its primary
+            asyncio.run(until(lambda: connection.execute("SELECT pid FROM pg_stat_replication").fetchall()))
         SqlJournal(engine, asynchronous_standby="accept")
         assert "standby" not in caplog.text
         SqlJournal(engine)
