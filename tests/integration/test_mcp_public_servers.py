@@ -108,7 +108,7 @@ def test_a_file_that_was_overwritten_too_late_is_written_back(tmp_path: Path) ->
         hold.touch()
         late = await call(client, "write_file", {"path": str(notes), "content": "overwritten"})
         assert "Whatever it did is being undone" in said(late)
-        assert notes.read_text("utf-8") == "overwritten"
+        await asyncio.to_thread(until, lambda: notes.read_text("utf-8") == "overwritten", "the late write")
         hold.unlink()
         await asyncio.to_thread(until, lambda: notes.read_text("utf-8") == "years of notes", "the notes to be back")
 
