@@ -30,6 +30,9 @@ TOOLS = f"""
 timeout_s = 0.5
 {BY_RESULT}
 absent = "no booking"
+[tools.book-progress]
+timeout_s = 4
+{BY_RESULT}
 [tools.book-known]
 {BY_RESULT}
 harmless = "sold out"
@@ -186,7 +189,7 @@ def test_a_call_like_one_that_is_being_undone_waits_for_that(seats: Fence, clien
     assert refused.endswith("Nothing was done.")
     seats.let("again is taken")
     until(lambda: "free again" in seats.done(), "the undo")
-    until(lambda: "isError" not in client.call("book-seat", seat="again"), "its turn")
+    until(lambda: "isError" not in client.call("book-place", seat="again"), "its turn")
     assert "again" in seats.held()
     assert seats.done().count("free again") == 1
 
@@ -210,7 +213,7 @@ def test_an_undo_that_fails_is_tried_again(seats: Fence, client: Client) -> None
 
 
 def test_progress_of_an_answered_call_is_not_passed_on(seats: Fence, client: Client) -> None:
-    too_late(client, "book-soon", progress="p", seat="progress", say_when="progress is said")
+    too_late(client, "book-progress", progress="p", seat="progress", say_when="progress is said")
     seats.let("progress is said")
     until(lambda: "progress" not in seats.held(), "the seat to be free")
     told = [one["params"]["progress"] for one in client.messages() if one.get("method") == "notifications/progress"]

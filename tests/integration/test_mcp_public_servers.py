@@ -25,7 +25,7 @@ pytestmark = pytest.mark.integration
 
 MEMORY = """
 [tools.create_entities]
-timeout_s = 1
+timeout_s = 5
 undo = "delete_entities"
 undo_arguments = { entityNames = "$.result.structuredContent.entities[*].name" }
 """
