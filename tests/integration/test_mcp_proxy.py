@@ -104,7 +104,7 @@ def too_late(client: Client, tool: str, *, progress: str | None = None, **argume
 # ---- what passes through ------------------------------------------------------------------------------------------
 
 
-def test_everything_but_a_fenced_call_passes_as_the_bytes_that_it_came_in(seats: Fence) -> None:
+def test_everything_but_a_fenced_call_passes_as_the_bytes_that_it_came_in(seats: Fence, tmp_path: Path) -> None:
     said = [
         b'{"jsonrpc":"2.0","id":1,"method":"initialize","params":{"protocolVersion":"2025-03-26","capabilities":{}}}',
         b'{"jsonrpc": "2.0",  "id": "\\u0066our", "method":"tools/list", "odd": 1.0}',
@@ -113,18 +113,21 @@ def test_everything_but_a_fenced_call_passes_as_the_bytes_that_it_came_in(seats:
         b'[{"id":5,"method":"ping"},{"id":6,"method":"nothing/such"}]',
         b'{"jsonrpc":"2.0","id":7,"method":"tools/call"}',
     ]
-    heard = []
+    heard, answers = [], tmp_path / "answers"
+    options = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE, "env": environment() | seats.variables}
+    seats.data.mkdir(exist_ok=True)
     for command in (seats.server, command_line("mcp", str(seats.config))):
-        done = subprocess.run(
-            command,
-            input=b"\n".join(said[:-1]) + b"\n",
-            env={**environment(), **seats.variables},
-            capture_output=True,
-            timeout=60,
-            check=True,
-        )
-        errors = [line for line in done.stderr.splitlines() if b" [tools." not in line]  # `book-soon` is not listed
-        heard.append((sorted(done.stdout.splitlines()), errors))
+        seats.let("stays")  # or the server would leave with its input, before a slow tool has answered
+        with answers.open("wb") as out, subprocess.Popen(command, stdout=out, **options) as process:
+            try:
+                process.stdin.write(b"\n".join(said[:-1]) + b"\n")
+                process.stdin.close()
+                until(lambda: answers.read_bytes().count(b"\n") >= 6, "all answers", 60)
+            finally:
+                (seats.data / "stays").unlink()
+            assert process.wait(60) == 0
+            errors = [line for line in process.stderr if b" [tools." not in line]  # `book-soon` is not listed
+        heard.append((sorted(answers.read_bytes().splitlines()), errors))
     assert heard[0] == heard[1]
     assert len(heard[0][0]) == 6
 
