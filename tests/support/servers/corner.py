@@ -20,10 +20,11 @@ from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import apply_topics
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings, load_settings
-from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event
+from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder, encode_event
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 from tests.support.independent.checker import Report, check
+from tests.support.independent.codec import Codec
 from tests.support.independent.log import Record
 from tests.support.logs.load import Load
 from tests.support.processes.processor_process import RunningProcessor
@@ -312,6 +313,12 @@ class Corner:
         glances = [[_DECODER.glance(record.value) for record in part] for part in self.read("decisions")]
         return sum(max((seen.seq for seen in part if seen.checkpoint), default=0) for part in glances)
 
+    def _decisions_in_table(self) -> int:
+        """As `sealed`, by the checkpoints of the table. A processor writes it a moment after the decisions."""
+        codec = Codec()
+        newest = [{row.key: row.value for row in part}.get(CHECKPOINT_KEY) for part in self.read("epoch-table")]
+        return sum(codec.decode("checkpoint", value)["seq"] for value in newest if value)
+
     def wait_decided(self, count: int, by: RunningProcessor | None = None, silence_s: float = SILENCE_S) -> None:
         """Wait until there are so many committed decisions. Fails when none comes for `silence_s`."""
         seen, deadline = -1, time.monotonic() + silence_s
@@ -343,6 +350,8 @@ class Corner:
     def check(self, load: Load | None = None, *, merge_order: bool = False) -> Report:
         """The independent check of everything in the topics, which must hold."""
         self.wait_for_markers(*_OUTPUTS)
+        if any(processor.has_started and processor.exit_code is None for processor in self._processors):
+            until(lambda: self._decisions_in_table() == self.sealed(), "the table has caught up with the decisions")
         report = check(self.bootstrap, self.prefix, merge_order=merge_order)
         assert report.ok, f"\n{report}"
         if load is not None:
