@@ -194,7 +194,9 @@ def test_after_an_abort_the_log_tells_what_became_of_the_transaction(
 def test_a_stop_whose_commit_is_aborted_leaves_nothing_undecided_behind(
     cluster: Cluster, prefix: str, tmp_path: Path, step: str, calls: int
 ) -> None:
-    with Corner(cluster, prefix, tmp_path, partitions=2, commit_interval_ms=5_000) as corner:
+    with Corner(
+        cluster, prefix, tmp_path, partitions=2, commit_interval_ms=5_000, transaction_timeout_ms=10_000
+    ) as corner:
         names = [corner.call_id_in(partition, f"{number}") for number in range(calls) for partition in range(2)]
         corner.apply().send_all(builders.call(call_id=name, occurred_at_ms=2**50) for name in names)
         leaving, processor = corner.leaving_processor(step), corner.processor()
