@@ -34,7 +34,7 @@ class Resolved(NamedTuple):
 
     call_id: str
     newest: CommittedDecision | None
-    """The last decision about the call, or None if no compensation was dispatched."""
+    """The last decision that has changed the call, or None if no compensation was dispatched."""
     why_not: str = ""
     """The reason if no compensation was dispatched."""
 
@@ -154,17 +154,19 @@ class Operator:
     async def _undo_and_follow(self, call_id: str, silence: "_Silence") -> Resolved:
         """Dispatch the compensation again, and follow the call until it is closed or escalated, or nobody answers."""
         with self._connection.watch(call_id) as watch:
+            changes = _Changes(watch)
             try:
                 state = await self._ask_for_state(watch, call_id)
-                newest = await self._send_fence(watch, state)
+                fenced = await self._send_fence(changes, state)
             except EpochfenceError as error:
                 return Resolved(call_id, None, str(error))
             silence.begin()
+            newest = changes.newest or fenced
             while not _is_closed(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
-                committed = await silence.next_decision(watch)
+                committed = await silence.next_decision(changes)
                 if committed is None:
                     break
-                newest = committed
+                newest = changes.newest or committed
             return Resolved(call_id, newest)
 
     async def done(self, call_id: str, note: str = "") -> AsyncIterator[CommittedDecision]:
@@ -176,39 +178,51 @@ class Operator:
         3. Send the OK again under the new token.
 
         For a reported effect, step 1 is left out, because the live epoch is older than the effect.
+        If somebody else closes the call meanwhile, that decision is yielded last.
         """
         remark = self._remark(Why.BY_HAND, note)
         with self._connection.watch(call_id) as watch:
             state = await self._ask_for_state(watch, call_id)
-            if waits_for_a_person(state):
-                answered = await self._send_ok(watch, state, remark, new_id())
-                yield answered
-                if not waits_for_a_person(answered.decision):
-                    return
-                state = answered.decision
-            fenced = await self._send_fence(watch, state)
-            yield fenced
-            yield await self._send_ok(watch, fenced.decision, remark, new_id())
+            changes = _Changes(watch)
+            async for committed in changes.ending_with_close(self._close_as_undone(changes, state, remark)):
+                yield committed
+
+    async def _close_as_undone(self, watch: Watch, state: Decision, remark: str) -> AsyncIterator[CommittedDecision]:
+        if waits_for_a_person(state):
+            answered = await self._send_ok(watch, state, remark, new_id())
+            yield answered
+            if not waits_for_a_person(answered.decision):
+                return
+            state = answered.decision
+        fenced = await self._send_fence(watch, state)
+        yield fenced
+        yield await self._send_ok(watch, fenced.decision, remark, new_id())
 
     async def keep(self, call_id: str, note: str = "") -> AsyncIterator[CommittedDecision]:
         """Say that the effect of the call stays, and close the call. Yields each decision.
 
         The event is an OK with the execution_id `kept`. The effect of a late result needs a newer epoch first. The
         remark KEEPING tells compensators to ignore that epoch, so nothing is undone.
+        If somebody else closes the call meanwhile, that decision is yielded last.
 
         Raises UsageError if the note is too long.
         """
         remark = self._remark(Why.KEPT, note)
         with self._connection.watch(call_id) as watch:
             state = await self._ask_for_state(watch, call_id)
-            has_late_effect = state.status is not Status.ESCALATED or state.unsettled
-            if has_late_effect:
-                fenced = await self._send_fence(watch, state, Why.KEEPING)
-                yield fenced
-                if fenced.decision.verdict is not Verdict.FENCE:
-                    return  # another program was first, and the live epoch may have an undo on its way
-                state = fenced.decision
-            yield await self._send_ok(watch, state, remark, KEPT_EXECUTION_ID)
+            changes = _Changes(watch)
+            async for committed in changes.ending_with_close(self._close_as_kept(changes, state, remark)):
+                yield committed
+
+    async def _close_as_kept(self, watch: Watch, state: Decision, remark: str) -> AsyncIterator[CommittedDecision]:
+        has_late_effect = state.status is not Status.ESCALATED or state.unsettled
+        if has_late_effect:
+            fenced = await self._send_fence(watch, state, Why.KEEPING)
+            yield fenced
+            if fenced.decision.verdict is not Verdict.FENCE:
+                return  # another program was first, and the live epoch may have an undo on its way
+            state = fenced.decision
+        yield await self._send_ok(watch, state, remark, KEPT_EXECUTION_ID)
 
     def _remark(self, why: str, note: str) -> str:
         """The reason and the signed note, as `new_id` takes them. Raises UsageError if the note is too long."""
@@ -264,6 +278,32 @@ class Operator:
             self._connection.now_ms(),
         )
         return await ask(self._connection, watch, event, self._answer_timeout_ms)
+
+
+class _Changes(Watch):
+    """Reads a watch, and remembers the call's newest change. A rejection does not say what has overtaken a request."""
+
+    def __init__(self, watch: Watch) -> None:
+        self._watch = watch
+        self.newest: CommittedDecision | None = None
+
+    def __exit__(self, *_: object) -> None:
+        """The owner of the watch closes it."""
+
+    async def next(self) -> CommittedDecision:
+        """Wait for the next decision about the call."""
+        committed = await self._watch.next()
+        if state_after(committed.decision) is not None:
+            self.newest = committed
+        return committed
+
+    async def ending_with_close(self, own: AsyncIterator[CommittedDecision]) -> AsyncIterator[CommittedDecision]:
+        """Yield an operator's own decisions, and then the one that has closed the call if it is somebody else's."""
+        last = None
+        async for last in own:
+            yield last
+        if self.newest is not None and self.newest is not last and _is_closed(self.newest.decision):
+            yield self.newest
 
 
 class _Silence:
