@@ -187,12 +187,13 @@ async def what_is_fenced_while_it_waits_for_its_turn_is_not_started(connection: 
             await first_may_end.wait()
             raise NotCompensated
 
-    async with planning(connection) as planner, compensator(connection, tool, fails_at_first):
+    async with planning(connection) as planner, compensator(connection, tool, fails_at_first) as undoes:
         permit = await fenced(planner, tool)
         await until(lambda: tokens == [2])
         for epoch in (2, 3, 4):
             await end_epoch(connection, permit, epoch)
         await decisions_of(connection, permit.call_id, lambda found: found[-1].live_epoch == 5)
+        await undoes.until_current()
         first_may_end.set()
         assert await planner.settled(permit.call_id, LONG_MS) == Compensated(permit.call_id, permit.incarnation, 5)
         # Epochs 3 and 4 may have begun to wait, one after the other, while the first ran.

@@ -17,7 +17,7 @@ from epochfence.errors import UsageError
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Outcome, Policy, Reason, Verdict
 from tests.support.contract.attendants import own, until, until_it_crashes
-from tests.support.contract.planner import LONG_MS, SHORT_MS, Scenario, decisions_of, planning
+from tests.support.contract.planner import LONG_MS, Scenario, decisions_of, planning
 
 
 class Tool:
@@ -139,16 +139,12 @@ async def a_replay_runs_under_the_next_token_though_the_first_still_runs(connect
     async with planning(connection) as planner:
         at_work = gateway(connection, runner, slow_once)
         async with until_it_crashes(at_work):
-            outcome = await planner.call(
-                "reserve",
-                runner=runner,
-                idempotency_key=mint(),
-                timeout_ms=SHORT_MS,
-                terms=Terms(policy=Policy.REPLAY),
-            )
+            permit = await opened(planner, runner, idempotency_key=mint(), terms=Terms(policy=Policy.REPLAY))
+            await until(lambda: len(runs) == 1)
+            await planner.timeout(permit)
+            outcome = await planner.wait(permit)
         assert isinstance(outcome, Committed)
-        # On a busy machine the second run may miss its short deadline too, and a third follows.
-        assert [(run.token.epoch, run.attempt) for run in runs[:2]] == [(1, 1), (2, 2)]
+        assert [(run.token.epoch, run.attempt) for run in runs] == [(1, 1), (2, 2)]
         assert runs[0].execution_id != runs[1].execution_id
 
 
@@ -190,12 +186,12 @@ async def what_was_fenced_before_the_gateway_came_is_not_started(connection: Con
 async def what_is_fenced_while_it_waits_for_its_turn_is_not_started(connection: Connection) -> None:
     runner, gate = own("runner"), asyncio.Event()
     tool = Tool(gate)
-    async with planning(connection) as planner, gateway(connection, runner, tool, concurrency=1):
+    async with planning(connection) as planner, gateway(connection, runner, tool, concurrency=1) as at_work:
         first = await opened(planner, runner)
         await until(lambda: len(tool.runs) == 1)
         fenced, last = await opened(planner, runner), await opened(planner, runner)
         await planner.timeout(fenced)
-        # The gateway reads the fence before it reads what became of the first.
+        await at_work.until_current()
         gate.set()
         assert isinstance(await planner.wait(first), Committed)
         assert isinstance(await planner.wait(last), Committed)

@@ -12,7 +12,8 @@ from epochfence.clients.operator import NothingToResolveError, Operator, Resolve
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Permit
 from epochfence.clients.planner import Planner, Terms
 from epochfence.clients.round_trip import NoSuchCallError
-from epochfence.protocol.vocabulary import Action, Orphans, Outcome, Verdict
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.vocabulary import Action, Cause, Orphans, Outcome, Verdict
 from tests.support.contract.planner import LONG_MS, Scenario, answer_ok, decisions_of, planning
 
 
@@ -104,7 +105,8 @@ async def all_reported_effects_of_a_tool_are_undone_at_once(connection: Connecti
     async with planning(connection) as planner:
         tool, unknown, operator = mint(), mint(), Operator(connection, "a person")
         late = {(await charged_late(connection, planner, tool)).call_id for _ in range(3)}
-        other = await charged_late(connection, planner, mint())
+        other = await charged_late(connection, planner, other_tool := mint())
+        assert await listed(operator, 1, tool=other_tool) == {other.call_id}
         assert await listed(operator, 3, tool=tool) == late
         assert await operator.standing(tool=tool, until_ms=1) == []
         undo = asyncio.ensure_future(compensator(connection, late))
@@ -141,8 +143,12 @@ async def two_people_may_do_it_at_once(connection: Connection) -> None:
         async def resolve(name: str) -> list[Resolved]:
             return [one async for one in Operator(connection, name).compensate_all_again([late])]
 
+        def is_their_fence(decision: Decision) -> bool:
+            return decision.cause is Cause.OPERATOR and decision.epoch in (2, 3)
+
         async def answer() -> None:
             """The compensator answers all that it is sent, until one answer is accepted."""
+            await decisions_of(connection, late, lambda found: sum(map(is_their_fence, found)) == 2)
             async for batch in connection.read({}):
                 for decision in (found.decision for found in batch.decisions if found.decision.call_id == late):
                     if decision.verdict is Verdict.SETTLE:

@@ -26,6 +26,8 @@ from epochfence.protocol.vocabulary import Action, Outcome, Policy, Reason, Verd
 
 LONG_MS = 60_000
 SHORT_MS = 300
+REPLAY_MS = 3_000
+"""The epochs of a call share one timeout. The first run must miss it, and the replay must meet it."""
 
 Scenario = Callable[[Connection], Awaitable[None]]
 
@@ -385,7 +387,7 @@ async def a_replay_runs_under_the_next_token_with_the_same_key(connection: Conne
 
     planner = Planner(connection, "agent", answer_timeout_ms=LONG_MS)
     outcome = await planner.run(
-        slow_once, idempotency_key=mint(), timeout_ms=SHORT_MS, terms=Terms(policy=Policy.REPLAY)
+        slow_once, idempotency_key=mint(), timeout_ms=REPLAY_MS, terms=Terms(policy=Policy.REPLAY)
     )
     await planner.close(grace_ms=0)
     assert isinstance(outcome, Committed)
@@ -406,7 +408,7 @@ async def a_replay_is_run_by_whose_fence_raised_it_and_nobody_else(connection: C
 
     async def asked(planner: Planner) -> Committed:
         outcome = await planner.run(
-            slow_once, call_id=call_id, idempotency_key=key, timeout_ms=SHORT_MS, terms=Terms(policy=Policy.REPLAY)
+            slow_once, call_id=call_id, idempotency_key=key, timeout_ms=REPLAY_MS, terms=Terms(policy=Policy.REPLAY)
         )
         assert isinstance(outcome, Committed)
         return outcome

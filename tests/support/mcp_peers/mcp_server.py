@@ -95,10 +95,10 @@ def cancel_booking(reference: str) -> Any:
 
 def free_seat(seat: str) -> Any:
     """Free a seat, whoever holds it."""
-    note(f"free {seat}")
     for reference, taken in held(FOLDER).items():
         if taken == seat:
             (FOLDER / "seats" / reference).unlink(missing_ok=True)
+    note(f"free {seat}")
     return "free"
 
 
