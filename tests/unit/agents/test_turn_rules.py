@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from epochfence.agents.adapter import turn_of
-from epochfence.agents.history.rules import MessageKind
+from epochfence.agents.history.rules import ContentReader, Message, MessageKind
 from epochfence.compat.agents import text_turns as turns
 
 USER, MODEL = MessageKind.USER, MessageKind.MODEL
@@ -103,3 +103,14 @@ def test_the_exploration_notices_a_wrong_rule(monkeypatch, answer, fault):
     monkeypatch.setattr(turns, "_is_shown_instead", lambda *_: answer)
     with pytest.raises(AssertionError, match=fault):
         explore(Chat("window of 1", has_equal_replies=True), tries=5, crashes=2)
+
+
+def test_older_replies_and_attachments_are_read_only_for_a_rule_that_needs_them():
+    read, opened = [], []
+    content = ContentReader(lambda text: read.append(text) or text, lambda text: opened.append(text) or [text])
+    messages = [Message(kind, f"{kind.name} {number}") for number in range(50) for kind in (USER, MODEL)]
+    turn = turns.text_turn_of(messages, content)
+    turn.without_older().salted("chat").receipt(None)
+    assert sorted(text for text in read if "MODEL" in text) == ["MODEL 48", "MODEL 49"]
+    assert sorted(opened) == ["USER 48", "USER 49"]
+    assert list(turn.answered) == [turns.text_turn_of(messages[:end], content).request for end in range(2, 100, 2)]

@@ -259,13 +259,13 @@ def _with_notes(body: list[Message[Item]], notes: list[Message[Item]]) -> list[M
 
 def kind_of_text(kind: MessageKind, text: str) -> MessageKind:
     """The kind of a stored message of the user or the model that has only this text. The fence may have added it."""
-    if (kind, text) == (MessageKind.USER, OPENING):
+    if text == OPENING and kind is MessageKind.USER:
         return MessageKind.OPENING
-    if (kind, text) == (MessageKind.MODEL, CLOSING):
+    if text == CLOSING and kind is MessageKind.MODEL:
         return MessageKind.CLOSING
     if kind is MessageKind.USER and text.startswith(HEADING):
         return MessageKind.NOTE
-    if kind is MessageKind.MODEL and text == BRIDGE:
+    if text == BRIDGE and kind is MessageKind.MODEL:
         return MessageKind.BRIDGE
     return kind
 

@@ -15,8 +15,9 @@ adapter writes the receipt before the application stores the turn, so only the h
 Where no rule applies, a call is restored and marked as earlier. It is then neither hidden nor taken for a new answer.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 from hashlib import sha256
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -105,33 +106,58 @@ class TextTurn:
         return self.request
 
 
+class _ExchangesOnDemand(Sequence[Exchange]):
+    """Digests an exchange when it is read. A turn without a fault reads only the newest ones."""
+
+    def __init__(self, starts: Sequence[int], exchange_at: Callable[[int], Exchange]) -> None:
+        self._starts = starts
+        self._exchange_at = exchange_at
+
+    def __len__(self) -> int:
+        return len(self._starts)
+
+    def __getitem__(self, index: int | slice) -> Any:
+        if isinstance(index, slice):
+            return [self._exchange_at(start) for start in self._starts[index]]
+        return self._exchange_at(self._starts[index])
+
+
 def text_turn_of(messages: Sequence[Message[Item]], content: ContentReader[Item]) -> TextTurn | None:
     """The newest turn. None if no message is the user's."""
-    starts = [at for at, message in enumerate(messages) if message.kind is MessageKind.USER]
-    answered: list[Exchange] = []
-    newest: Exchange | None = None
-    previous: Exchange | None = None
-    is_answered = False
-    for start, end in pairwise([*starts, len(messages)]):
-        request = messages[start].item
-        text = _digest(content.text(request).partition(HEADING)[0].strip())
-        attachments = digest_of_attachments(content.attachments(request))
-        if newest is None:
-            key = text
-        elif not is_answered and newest.text == text and not differ(newest.attachments, attachments):
-            key = newest.key  # to send an unanswered message again begins no new turn
-        else:
-            if is_answered:
-                answered.append(newest)
-            previous = newest
-            key = _digest(newest.key + text)
-        reply, tool_call_id = _response_in(messages[start + 1 : end])
-        is_answered = reply is not None
-        said = "" if reply is None else _digest_if_any(content.text(reply.item))
-        newest = Exchange(key, text, said, _digest_if_any(tool_call_id), attachments, content.id(request) or "")
-    if newest is None:
+    kinds = [message.kind for message in messages]
+    starts = [at for at, kind in enumerate(kinds) if kind is MessageKind.USER]
+    if not starts:
         return None
-    return TextTurn(newest, answered, is_unanswered=not is_answered, previous=previous)
+    ends = dict(pairwise([*starts, len(messages)]))
+    texts = {start: _digest(content.text(messages[start].item).partition(HEADING)[0].strip()) for start in starts}
+    keys = {starts[0]: texts[starts[0]]}
+
+    @cache
+    def exchange_at(start: int) -> Exchange:
+        reply, tool_call_id = _response_in(messages[start + 1 : ends[start]])
+        said = "" if reply is None else _digest_if_any(content.text(reply.item))
+        message_id = content.id(messages[start].item) or ""
+        return Exchange(keys[start], texts[start], said, _digest_if_any(tool_call_id), attached(start), message_id)
+
+    def attached(start: int) -> str:
+        return digest_of_attachments(content.attachments(messages[start].item))
+
+    answered = []
+    previous = None
+    for before, start in pairwise(starts):
+        if MessageKind.MODEL in kinds[before:start]:
+            answered.append(before)
+        elif texts[before] == texts[start] and not differ(attached(before), attached(start)):
+            keys[start] = keys[before]  # to send an unanswered message again begins no new turn
+            continue
+        previous = before
+        keys[start] = _digest(keys[before] + texts[start])
+    return TextTurn(
+        exchange_at(starts[-1]),
+        _ExchangesOnDemand(answered, exchange_at),
+        is_unanswered=MessageKind.MODEL not in kinds[starts[-1] :],
+        previous=None if previous is None else exchange_at(previous),
+    )
 
 
 def _response_in(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | None, str | None]:
