@@ -127,7 +127,6 @@ class EarlierCallWait:
             if not earlier:
                 return True
             if until_s is None:
-                self._resource_wait.leave()
                 return False
             await self._wait_for_last_undo(earlier[0], until_s)
 

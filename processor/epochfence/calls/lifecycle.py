@@ -268,6 +268,7 @@ class Call:
         """
         await self._prerequisites.look_for_equal_call(call_id)
         if self._prerequisites.equal_call is not None:
+            self._waiting.leave()
             return []
         await self._prerequisites.record_waiting()
         if self.is_cancelled:

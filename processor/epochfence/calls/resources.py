@@ -15,7 +15,7 @@ A claim names the claim `below` it: the newest one whose effect may stand. So st
 
 import asyncio
 import math
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -72,8 +72,7 @@ class Resources:
 
     def __init__(self, calls: CallLog) -> None:
         self._calls = calls
-        self._queues: dict[tuple[str, str], asyncio.Lock] = {}
-        self._queued: Counter[tuple[str, str]] = Counter()
+        self._queues: dict[tuple[str, str], OrderedDict[asyncio.Event, None]] = {}
         self._succeeded: BoundedDict[tuple[str, int], None] = BoundedDict(_REMEMBERED)
         self._waiter = new_id()[:12]
         """The name of this process in its tickets."""
@@ -87,38 +86,27 @@ class Resources:
 
     # ---- the queue in this process ----------------------------------------------------------------------------------
 
-    async def join_queue(self, place: tuple[str, str], until_s: float | None) -> bool:
-        """Wait until the earlier calls of this process have left the queue `place`. Raises BusyError at `until_s`.
+    def join_queue(self, place: tuple[str, str]) -> asyncio.Event:
+        """Enter the queue `place`. The returned event is set once the earlier calls of this process have left it."""
+        is_first = asyncio.Event()
+        queue = self._queues.setdefault(place, OrderedDict())
+        if not queue:
+            is_first.set()
+        queue[is_first] = None
+        return is_first
 
-        If `until_s` is None, this does not wait, and returns False if another call is in the queue.
-        """
-        if until_s is None and self._queued[place]:
-            return False
-        self._queued[place] += 1
-        try:
-            async with timeout_at(until_s):
-                await self._queues.setdefault(place, asyncio.Lock()).acquire()
-        except BaseException as error:
-            self._count_down(place)
-            if isinstance(error, TimeoutError):
-                raise BusyError(None) from None
-            raise
-        return True
-
-    def leave_queue(self, place: tuple[str, str]) -> None:
-        """Let the next call of this process go on."""
-        self._queues[place].release()
-        self._count_down(place)
-
-    def _count_down(self, place: tuple[str, str]) -> None:
-        """Count one call less in a queue, and forget the queue if it is empty."""
-        self._queued[place] -= 1
-        if not self._queued[place]:
-            del self._queued[place], self._queues[place]
-            name, group = place
-            if not group and name in self._queue_watches:
-                self.update_contention(name)
-                self._queue_watches.pop(name).__exit__(None, None, None)
+    def leave_queue(self, place: tuple[str, str], is_first: asyncio.Event) -> None:
+        """Let the next call of this process go on, or forget the queue if it is empty."""
+        queue = self._queues[place]
+        del queue[is_first]
+        if queue:
+            next(iter(queue)).set()
+            return
+        del self._queues[place]
+        name, group = place
+        if not group and name in self._queue_watches:
+            self.update_contention(name)
+            self._queue_watches.pop(name).__exit__(None, None, None)
 
     # ---- the queue of all processes ---------------------------------------------------------------------------------
 
@@ -404,16 +392,23 @@ class ResourceWait:
         self._own = {run.call_id for run in around}
         # A call outside may wait for the outer call. So inner calls must not queue behind it.
         self._group = next((run.call_id for run in around if run.resources), "")
-        self._joined: list[tuple[str, str]] = []
+        self._joined: dict[tuple[str, str], asyncio.Event] = {}
 
     async def join(self, place: tuple[str, str], until_s: float | None) -> bool:
-        """Wait until the call is first in a queue of this process. A call that cannot wait leaves all queues."""
+        """Wait until the call is first in a queue of this process. Raises BusyError at `until_s`.
+
+        If `until_s` is None, this only returns whether it is first. It stays in the queue, so no call overtakes it.
+        """
         if place not in self._joined:
-            if not await self._resources.join_queue(place, until_s):
-                self.leave()
-                return False
-            self._joined.append(place)
-        return True
+            self._joined[place] = self._resources.join_queue(place)
+        is_first = self._joined[place]
+        if until_s is not None:
+            try:
+                async with timeout_at(until_s):
+                    await is_first.wait()
+            except TimeoutError:
+                raise BusyError(None) from None
+        return is_first.is_set()
 
     async def take(self, call_id: str, until_s: float | None) -> list[Free] | None:
         """Wait until each resource of the call is free, and return them. Raises BusyError at `until_s`.
@@ -427,7 +422,6 @@ class ResourceWait:
         for name in self._names:
             resource = await self._free(name, call_id, until_s)
             if resource is None:
-                self.leave()
                 return None
             free.append(resource)
         return free
@@ -454,4 +448,4 @@ class ResourceWait:
             _, ticket = self._tickets.popitem()
             self._spawn(ticket.leave())
         while self._joined:
-            self._resources.leave_queue(self._joined.pop())
+            self._resources.leave_queue(*self._joined.popitem())
