@@ -141,7 +141,7 @@ async def _resolve_one(
         last = await Resolver(operator, resolution, note, partial(_print_decision, as_json)).resolve(call_id)
         if not resolution.is_recorded_by(last):
             raise EpochfenceError(
-                f"call {call_id!r} is not resolved as asked: {sentence(last)} Another program may have changed it: "
+                f"call {call_id!r} is not resolved: {sentence(last)} Another program may have changed it: "
                 "see `epochfence audit timeline`"
             )
         if resolution is Resolution.UNDO_AGAIN:

@@ -159,6 +159,8 @@ class Operator:
                 state = await self._ask_for_state(watch, call_id)
                 fenced = await self._send_fence(changes, state)
             except EpochfenceError as error:
+                if changes.newest is not None and _is_closed(changes.newest.decision):
+                    return Resolved(call_id, changes.newest)
                 return Resolved(call_id, None, str(error))
             silence.begin()
             newest = changes.newest or fenced
@@ -178,13 +180,13 @@ class Operator:
         3. Send the OK again under the new token.
 
         For a reported effect, step 1 is left out, because the live epoch is older than the effect.
-        If somebody else closes the call meanwhile, that decision is yielded last.
+        If somebody else closes the call in the same way meanwhile, that decision is yielded last.
         """
         remark = self._remark(Why.BY_HAND, note)
         with self._connection.watch(call_id) as watch:
             state = await self._ask_for_state(watch, call_id)
             changes = _Changes(watch)
-            async for committed in changes.ending_with_close(self._close_as_undone(changes, state, remark)):
+            async for committed in changes.ending_in(State.UNDONE, self._close_as_undone(changes, state, remark)):
                 yield committed
 
     async def _close_as_undone(self, watch: Watch, state: Decision, remark: str) -> AsyncIterator[CommittedDecision]:
@@ -203,7 +205,7 @@ class Operator:
 
         The event is an OK with the execution_id `kept`. The effect of a late result needs a newer epoch first. The
         remark KEEPING tells compensators to ignore that epoch, so nothing is undone.
-        If somebody else closes the call meanwhile, that decision is yielded last.
+        If somebody else closes the call in the same way meanwhile, that decision is yielded last.
 
         Raises UsageError if the note is too long.
         """
@@ -211,7 +213,7 @@ class Operator:
         with self._connection.watch(call_id) as watch:
             state = await self._ask_for_state(watch, call_id)
             changes = _Changes(watch)
-            async for committed in changes.ending_with_close(self._close_as_kept(changes, state, remark)):
+            async for committed in changes.ending_in(State.KEPT, self._close_as_kept(changes, state, remark)):
                 yield committed
 
     async def _close_as_kept(self, watch: Watch, state: Decision, remark: str) -> AsyncIterator[CommittedDecision]:
@@ -297,12 +299,12 @@ class _Changes(Watch):
             self.newest = committed
         return committed
 
-    async def ending_with_close(self, own: AsyncIterator[CommittedDecision]) -> AsyncIterator[CommittedDecision]:
-        """Yield an operator's own decisions, and then the one that has closed the call if it is somebody else's."""
+    async def ending_in(self, goal: State, own: AsyncIterator[CommittedDecision]) -> AsyncIterator[CommittedDecision]:
+        """Yield an operator's own decisions, and then the one that has reached the goal if it is somebody else's."""
         last = None
         async for last in own:
             yield last
-        if self.newest is not None and self.newest is not last and _is_closed(self.newest.decision):
+        if self.newest is not None and self.newest is not last and state_after(self.newest.decision) is goal:
             yield self.newest
 
 

@@ -36,9 +36,9 @@ class Resolution(Enum):
 
     def is_recorded_by(self, decision: Decision) -> bool:
         """Whether the last decision of `Resolver.resolve` has done what the operator asked for."""
-        if self is Resolution.UNDO_AGAIN:
-            return is_what_was_wanted(decision, done=False)
-        return state_after(decision) is self.goal
+        if self is Resolution.KEEP:
+            return state_after(decision) is State.KEPT
+        return is_what_was_wanted(decision, done=self is Resolution.DONE)
 
 
 class ResolvedCalls(NamedTuple):

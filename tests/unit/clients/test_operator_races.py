@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from epochfence.call_view.view import CallView
 from epochfence.clients.operator import Operator
 from epochfence.operations.resolving import Resolution, Resolver
 from epochfence.protocol.vocabulary import Outcome
@@ -32,7 +33,7 @@ async def bring_into(state, connection, call_id):
 
 @asynccontextmanager
 async def overtaken(stage, state):
-    """Gives an operator and a call. The operator's second event is held until the call has the state."""
+    """Gives an operator, a call and the log. The operator's second event is held until the call has the state."""
     cluster, sent = MemoryCluster(), []
     async with cluster.connect() as fast, cluster.connect() as slow, planning(fast) as planner:
         call_id = (await stage(fast, planner)).call_id
@@ -45,13 +46,14 @@ async def overtaken(stage, state):
             return await append(event)
 
         with patch.object(slow, "append", append_late):
-            yield Operator(slow, "the slower one"), call_id
+            yield Operator(slow, "the slower one"), call_id, fast
 
 
+@pytest.mark.parametrize("stage", [reported, escalated])
 @pytest.mark.parametrize("state", [State.UNDONE, State.KEPT, State.NEEDS_A_PERSON])
-def test_a_retry_of_the_undo_reports_the_state_at_once(state):
+def test_a_retry_of_the_undo_reports_the_state_at_once(stage, state):
     async def scene():
-        async with overtaken(reported, state) as (operator, call_id), asyncio.timeout(5):
+        async with overtaken(stage, state) as (operator, call_id, _), asyncio.timeout(5):
             (resolved,) = [one async for one in operator.compensate_all_again([call_id])]
         assert state_after(resolved.newest.decision) is state
 
@@ -61,11 +63,13 @@ def test_a_retry_of_the_undo_reports_the_state_at_once(state):
 @pytest.mark.parametrize("stage", [reported, escalated])
 @pytest.mark.parametrize("state", [State.UNDONE, State.KEPT])
 @pytest.mark.parametrize("resolution", [Resolution.DONE, Resolution.KEEP])
-def test_closing_by_hand_succeeds_only_if_the_call_was_closed_in_that_way(stage, state, resolution):
+def test_closing_by_hand_agrees_with_the_timeline(stage, state, resolution):
     async def scene():
-        async with overtaken(stage, state) as (operator, call_id):
-            last = await Resolver(operator, resolution, "", lambda decision: None).resolve(call_id)
-        assert state_after(last) is state
-        assert resolution.is_recorded_by(last) == (resolution.goal is state)
+        async with overtaken(stage, state) as (operator, call_id, log):
+            shown = []
+            last = await Resolver(operator, resolution, "", shown.append).resolve(call_id)
+            decisions = await decisions_of(log, call_id, lambda found: all(one.decision in found for one in shown))
+        assert resolution.is_recorded_by(last) == (CallView.of(call_id, decisions).state is resolution.goal)
+        assert state_after(last) is (state if state is resolution.goal else None)
 
     run(scene())
