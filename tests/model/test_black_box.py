@@ -76,13 +76,13 @@ def test_reused_ids_merge_no_requests():
 
 
 @pytest.mark.parametrize(
-    ("rule", "answer", "kind"),
+    ("rule", "answer", "kind", "first_seed"),
     [
-        ("used_keys.has_earlier_effect", False, "undo of another call's effect"),
-        ("opening_event._idempotency_key", "", "undo of another call's effect"),
-        ("lifecycle.find_conflict", None, "dropped untold"),
+        ("used_keys.has_earlier_effect", False, "undo of another call's effect", 12),
+        ("opening_event._idempotency_key", "", "undo of another call's effect", 228),
+        ("lifecycle.find_conflict", None, "dropped untold", 5),
     ],
 )
-def test_each_rule_for_reused_ids_is_needed(rule, answer, kind):
+def test_each_rule_for_reused_ids_is_needed(rule, answer, kind, first_seed):
     with mock.patch(f"epochfence.calls.{rule}", return_value=answer):
-        assert any(kind in dict(play_reused_ids(seed).faults) for seed in range(300))
+        assert any(kind in dict(play_reused_ids(seed).faults) for seed in range(first_seed, 300))
