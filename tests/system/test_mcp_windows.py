@@ -97,7 +97,7 @@ def test_two_windows_with_kills_and_rebuilds_get_the_same_as_without_the_proxy(d
 def test_a_server_inherits_from_its_own_client(desk):
     (desk.data / "typer.py").write_text("raise SystemExit('a module of the server')")
     shell = f"umask 027; ulimit -n 300; exec 7<{desk.data}/source"
-    before = ["nice", "-n", "1", "env", f"PYTHONPATH={desk.data}"]  # at a low priority, other tests would starve it
+    before = ["nice", "-n", "1", "env", f"PYTHONPATH={desk.data}"]
     desk.open()
     direct, proxied = (
         desk.open(proxy=proxy, shell=shell, before=before).call("inheritance") for proxy in (False, True)

@@ -19,7 +19,8 @@ class _SqliteUse:
         self._changed = threading.Condition(threading.Lock())
         self._inside: dict[int, int] = {}
         """How often each thread has entered it."""
-        self._forks = 0
+        self._forks: set[int] = set()
+        """The threads that are forking. A fork that began before this import calls only the handlers for its end."""
         self.before_fork: list[Callable[[], None]] = []
         """A fork calls these after it has waited for the other threads. They use SQLite without a block."""
         os.register_at_fork(
@@ -48,14 +49,14 @@ class _SqliteUse:
 
     def _before_fork(self) -> None:
         with self._changed:
-            self._forks += 1
+            self._forks.add(threading.get_ident())
             self._changed.wait_for(lambda: self._inside.keys() <= {threading.get_ident()}, _MOST_S)
             for prepare in self.before_fork:
                 prepare()
 
     def _after_in_parent(self) -> None:
         with self._changed:
-            self._forks -= 1
+            self._forks.discard(threading.get_ident())
             self._changed.notify_all()
 
     def _after_in_child(self) -> None:
@@ -63,7 +64,7 @@ class _SqliteUse:
         self._changed = threading.Condition(threading.Lock())
         own = threading.get_ident()
         self._inside = {thread: times for thread, times in self._inside.items() if thread == own}
-        self._forks = 0
+        self._forks = set()
 
 
 sqlite_use = _SqliteUse()
