@@ -7,7 +7,7 @@ import pytest
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.accounts import account_of
 from epochfence.mcp_proxy.fence.cancellations import is_timeout
-from epochfence.mcp_proxy.fence.model_messages import had_no_effect
+from epochfence.mcp_proxy.fence.server_errors import had_no_effect
 from epochfence.mcp_proxy.fence.undo_plan import failure_of_undo
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
 from epochfence.mcp_proxy.transport.servers import Greeting

@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.model_messages import had_no_effect
+from epochfence.mcp_proxy.fence.server_errors import had_no_effect
 from epochfence.mcp_proxy.transport.messages import ServerAnswer, TransportFault, fault_error
 
 CAREFUL = ToolConfig(harmless="sold out")

@@ -24,8 +24,8 @@ from epochfence.mcp_proxy.authoring.server_state import answer_to, difference, r
 from epochfence.mcp_proxy.authoring.undo_guessing import undo_of
 from epochfence.mcp_proxy.authoring.undo_trial import Trial, WrongUndoError, not_restored
 from epochfence.mcp_proxy.config import read_config
-from epochfence.mcp_proxy.fence.model_messages import error_of
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
+from epochfence.mcp_proxy.fence.server_errors import error_of
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.json_paths import text_of
 from epochfence.mcp_proxy.state_directory import DaemonFiles

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from epochfence.errors import EpochfenceError
-from epochfence.mcp_proxy.fence.model_messages import error_of
+from epochfence.mcp_proxy.fence.server_errors import error_of
 from epochfence.mcp_proxy.fence.server_wording import escaped, pattern_for
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.json_paths import IN, MATCH, MISSING, fill, json_in, parts_of, step, text_of

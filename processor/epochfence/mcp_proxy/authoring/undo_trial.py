@@ -19,7 +19,7 @@ from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.server_state import ServerState, answer_to, difference, read_state, words_in
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.model_messages import error_of, had_no_effect
+from epochfence.mcp_proxy.fence.server_errors import error_of, had_no_effect
 from epochfence.mcp_proxy.fence.server_wording import pattern_for, with_another_name
 from epochfence.mcp_proxy.fence.undo_plan import (
     NeedsPersonError,

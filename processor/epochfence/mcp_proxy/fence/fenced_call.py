@@ -15,7 +15,7 @@ from epochfence.calls.lifecycle import Call
 from epochfence.calls.run_state import Run
 from epochfence.clients import Cancelled, Committed, Compensated, Escalated, Failed, NoEffect
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.fence import model_messages
+from epochfence.mcp_proxy.fence import model_messages, server_errors
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.secret_masking import Secrets
 from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, Values, old_state, undo_for
@@ -113,7 +113,7 @@ class ProxiedCall(ABC):
             self.has_tool_ended = True
             self._end_waiting()
         stored = ServerAnswer(self.secrets.mask(self.answer.message), b"")
-        error = model_messages.error_of(stored)
+        error = server_errors.error_of(stored)
         if self.had_no_effect:
             self.payload = None if error is None else error.encode(errors="replace")  # it may have half a character
             raise NoEffect(self.payload)
@@ -133,12 +133,12 @@ class ProxiedCall(ABC):
     @property
     def had_no_effect(self) -> bool:
         """Whether the server has answered that the call did nothing."""
-        return self.answer is not None and model_messages.had_no_effect(self.answer, self.tool, self.name)
+        return self.answer is not None and server_errors.had_no_effect(self.answer, self.tool, self.name)
 
     @property
     def has_succeeded(self) -> bool:
         """Whether the server has answered with a success. The log may still reject it as too late."""
-        return self.answer is not None and model_messages.error_of(self.answer) is None and not self.had_no_effect
+        return self.answer is not None and server_errors.error_of(self.answer) is None and not self.had_no_effect
 
     @property
     def can_be_undone(self) -> bool:
@@ -211,7 +211,7 @@ class ProxiedCall(ABC):
         if self.has_succeeded:
             return "it came too late"
         if self.answer is not None:
-            return f"it failed: {model_messages.error_of(self.answer)}"
+            return f"it failed: {server_errors.error_of(self.answer)}"
         if self.has_tool_ended:
             return "its server has ended"
         return "it did not answer in time"

@@ -16,7 +16,7 @@ from epochfence.calls.finishing.deliveries import Delivery
 from epochfence.calls.run_state import Run
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.fence import cancellations, model_messages
+from epochfence.mcp_proxy.fence import cancellations, server_errors
 from epochfence.mcp_proxy.fence.accounts import slow_digest
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.call_order import PlaceInLine
@@ -162,7 +162,7 @@ class FinishingCall(ProxiedCall):
         """
         if self.answer is None:
             return False
-        if cancellations.only_confirms_cancellation(self.answer) or model_messages.is_timeout_of_a_bridge(self.answer):
+        if cancellations.only_confirms_cancellation(self.answer) or server_errors.is_timeout_of_a_bridge(self.answer):
             return False
         return super().had_no_effect
 

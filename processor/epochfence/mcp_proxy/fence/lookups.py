@@ -15,7 +15,7 @@ import re
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from epochfence.mcp_proxy.fence.model_messages import error_of, never_ran
+from epochfence.mcp_proxy.fence.server_errors import error_of, never_ran
 from epochfence.mcp_proxy.fence.server_wording import pattern_for, says_nothing_is_there
 from epochfence.mcp_proxy.json_paths import text_of
 from epochfence.mcp_proxy.patterns import matches

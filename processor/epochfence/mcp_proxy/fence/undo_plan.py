@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.model_messages import EXCERPT_CHARACTERS, error_of, never_ran
+from epochfence.mcp_proxy.fence.server_errors import EXCERPT_CHARACTERS, error_of, never_ran
 from epochfence.mcp_proxy.fence.server_wording import NOTICE_CHARACTERS
 from epochfence.mcp_proxy.fence.server_wording import says_nothing_is_there as says_nothing_is_there
 from epochfence.mcp_proxy.json_paths import MISSING, fill, paths_in, steps_of, text_of, uses

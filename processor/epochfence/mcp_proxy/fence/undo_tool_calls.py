@@ -14,7 +14,7 @@ from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.lookups import Evidence, Lookup, compared_evidence, declared_evidence
-from epochfence.mcp_proxy.fence.model_messages import error_of
+from epochfence.mcp_proxy.fence.server_errors import error_of
 from epochfence.mcp_proxy.fence.server_wording import control_arguments, pattern_for, with_another_name
 from epochfence.mcp_proxy.fence.undo_plan import (
     NeedsPersonError,

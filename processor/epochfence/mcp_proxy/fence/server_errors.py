@@ -1,0 +1,82 @@
+"""What an MCP server's error says about the effect of a call."""
+
+import re
+
+from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.json_paths import text_of
+from epochfence.mcp_proxy.patterns import matches
+from epochfence.mcp_proxy.transport.messages import ServerAnswer
+
+EXCERPT_CHARACTERS = 1_000
+_NEVER_RAN = re.compile(
+    # These are the errors of the SDKs' servers for wrong arguments and unknown tools. The error code alone proves
+    # nothing: a server also sends it if a tool has run and its result is not valid.
+    r"(?:MCP error -\d+: )?(?:Input validation error: |Invalid arguments for tool ([^\s:]+)|Unknown tool: '?([^\s']+)"
+    r"|Error executing tool (\S+): \d+ validation errors? for \w*Arguments\b)"
+    r"|MCP error -32602: Tool (.+) (?:not found|disabled)$"
+    r"|MCP error -320(?:2[012]|42): "
+)
+_REFUSALS = (-32700, -32600, -32020, -32021, -32022, -32042)
+"""The protocol's own refusals: no JSON, no request, a wrong header, a missing capability, another version of the
+protocol, and a page where the user must sign in."""
+_LOST = re.compile(
+    # A server may be a bridge to another one. These are the errors of the SDKs' clients in such a bridge.
+    r"(MCP error -\d+: )?(Connection closed|Request timed out|Maximum total timeout exceeded|Timed out while waiting"
+    r"|Server returned an error response|Error POSTing to endpoint|fetch failed)"
+)
+
+
+def error_of(answer: ServerAnswer) -> str | None:
+    """The text of the tool's error, or None if it succeeded."""
+    error = answer.message.get("error")
+    if error is not None:
+        return str(error.get("message") if isinstance(error, dict) else error)[:EXCERPT_CHARACTERS]
+    if not answer.result.get("isError"):
+        return None
+    return text_of(answer.result)[:EXCERPT_CHARACTERS]
+
+
+def had_no_effect(answer: ServerAnswer, tool: ToolConfig, name: str | None = None) -> bool:
+    """Whether an answer means that the call did nothing.
+
+    An error is the server's own answer, and the call did nothing. There are two exceptions: the request may have been
+    lost on its way, or the config says that the effect is in doubt after this error.
+    """
+    if answer.result.get("resultType") == "input_required":
+        return True
+    error = error_of(answer)
+    if error is None:
+        return matches(tool.refused, text_of(answer.result))
+    if never_ran(answer, name):
+        return True
+    if answer.is_lost or matches(tool.doubtful, error, if_slow=True):
+        return False
+    if tool.harmless is None:
+        return not is_lost(answer)
+    return matches(tool.harmless, error)
+
+
+def never_ran(answer: ServerAnswer, name: str | None = None) -> bool:
+    """Whether the transport, the protocol or the server's SDK has refused the request before the tool started.
+
+    With the tool's `name`, an SDK's words about another tool do not count: this one may have run, and passed them on.
+    """
+    text = error_of(answer) or ""
+    error = answer.message.get("error")
+    if isinstance(error, dict):
+        if answer.never_ran or error.get("code") in _REFUSALS:
+            return True
+        if not text.startswith("MCP error "):  # some SDKs put the code into the text too
+            text = f"MCP error {error.get('code')}: {text}"
+    refused = _NEVER_RAN.match(text)
+    return refused is not None and (name is None or set(refused.groups()) <= {None, name})
+
+
+def is_lost(answer: ServerAnswer) -> bool:
+    """Whether an error comes from the way to the server, so that the tool may still run."""
+    return answer.is_lost or ("error" in answer.message and _LOST.match(error_of(answer) or "") is not None)
+
+
+def is_timeout_of_a_bridge(answer: ServerAnswer) -> bool:
+    """Whether an error says that the server has given up waiting for another MCP server, whose tool may still run."""
+    return "MCP error -32001: Request timed out" in (error_of(answer) or "")
