@@ -29,7 +29,7 @@ def test_consecutive_seeds_call_a_tool_with_every_combination_of_options():
 
 
 def test_a_seed_is_the_same_each_time():
-    assert play(2).trace == play(2).trace
+    assert [seed for seed in range(20) if play(seed).trace != play(seed).trace] == []
 
 
 async def undoes_nothing(*_):

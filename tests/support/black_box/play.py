@@ -13,6 +13,7 @@ from unittest import mock
 
 from epochfence.agents import Fence, NotDone
 from epochfence.calls import UnknownConversationError
+from epochfence.clients import planner_call
 from epochfence.clients.attention import with_all_clear
 from epochfence.testing import MemoryCluster
 from tests.support.black_box.backend import Backend
@@ -21,7 +22,7 @@ from tests.support.black_box.judge import Judge
 from tests.support.black_box.plan import Plan, Turn
 from tests.support.black_box.replica import Replica
 from tests.support.black_box.reused_ids import ReusedIds
-from tests.support.replicas.machines import Machine, MachinesLoop, outside
+from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
 from tests.support.replicas.on_call import OnCall
 from tests.support.replicas.small_pools import small_pools
 
@@ -54,6 +55,7 @@ def _played(scenario, seed):
         with (
             warnings.catch_warnings(action="ignore"),
             mock.patch.object(os, "urandom", random.Random(seed).randbytes),
+            mock.patch.object(planner_call, "ABANDONED", RightsOfEachMachine()),
             asyncio.Runner(loop_factory=MachinesLoop) as runner,
         ):
             runner.run(scenario.run())
