@@ -2,18 +2,15 @@
 
 import asyncio
 import logging
-import os
 import random
 import warnings
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from unittest import mock
 
 from epochfence.agents import Fence, NotDone
 from epochfence.calls import UnknownConversationError
-from epochfence.clients import planner_call
 from epochfence.clients.attention import with_all_clear
 from epochfence.testing import MemoryCluster
 from tests.support.black_box.backend import Backend
@@ -25,6 +22,7 @@ from tests.support.black_box.reused_ids import ReusedIds
 from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
 from tests.support.replicas.on_call import OnCall
 from tests.support.replicas.small_pools import small_pools
+from tests.support.simulation import isolated_runner
 
 _PATIENCE_S = 2_000
 _REST_S = 300
@@ -54,9 +52,7 @@ def _played(scenario, seed):
     try:
         with (
             warnings.catch_warnings(action="ignore"),
-            mock.patch.object(os, "urandom", random.Random(seed).randbytes),
-            mock.patch.object(planner_call, "ABANDONED", RightsOfEachMachine()),
-            asyncio.Runner(loop_factory=MachinesLoop) as runner,
+            isolated_runner(MachinesLoop, random.Random(seed), RightsOfEachMachine()) as runner,
         ):
             runner.run(scenario.run())
     finally:

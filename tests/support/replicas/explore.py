@@ -2,17 +2,14 @@
 
 import asyncio
 import logging
-import os
 import random
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from unittest import mock
 
 import structlog
 
 from epochfence.agents import FenceAwayError
-from epochfence.clients import planner_call
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import ledger_answer
@@ -23,6 +20,7 @@ from tests.support.replicas.on_call import OnCall
 from tests.support.replicas.scenes import SCENES, Told
 from tests.support.replicas.shop import Shop
 from tests.support.replicas.snapshots import snapshot_faults
+from tests.support.simulation import isolated_runner
 
 STOPS = {"crash": None, "pause": 2.0, "long pause": 90.0}
 """A pause of 2 s lets every request land within timeout + settle. A long pause breaks that condition of the promise."""
@@ -83,11 +81,7 @@ def play(name, stop=None, at=None, second="current") -> Played:
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     try:
-        with (
-            mock.patch.object(os, "urandom", random.Random(name).randbytes),
-            mock.patch.object(planner_call, "ABANDONED", RightsOfEachMachine()),
-            asyncio.Runner(loop_factory=MachinesLoop) as runner,
-        ):
+        with isolated_runner(MachinesLoop, random.Random(name), RightsOfEachMachine()) as runner:
             return runner.run(_Run(name, stop, at, second).play())
     finally:
         structlog.configure(**logs)

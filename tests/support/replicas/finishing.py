@@ -8,7 +8,6 @@ model has read, and the alarms.
 import argparse
 import asyncio
 import logging
-import os
 import random
 import sys
 from collections import Counter
@@ -17,18 +16,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import product
 from typing import NamedTuple
-from unittest import mock
 
 import httpx
 import structlog
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, is_refusal, this_call
 from epochfence.calls import UnknownConversationError
-from epochfence.clients import planner_call
 from epochfence.testing import MemoryCluster
 from tests.support.logs.http_errors import raise_status
 from tests.support.replicas.machines import SECONDS, Machine, MachinesLoop, RightsOfEachMachine, outside
 from tests.support.replicas.snapshots import snapshot_faults
+from tests.support.simulation import isolated_runner
 
 TIMEOUT_S, SETTLE_S, LAG_S = 3, 8, 3
 _LANDS_S = 5
@@ -324,11 +322,7 @@ def play(scene, stop=None, at=None, second="current") -> Played:
     logs = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     try:
-        with (
-            mock.patch.object(os, "urandom", random.Random(0).randbytes),
-            mock.patch.object(planner_call, "ABANDONED", RightsOfEachMachine()),
-            asyncio.Runner(loop_factory=MachinesLoop) as runner,
-        ):
+        with isolated_runner(MachinesLoop, random.Random(0), RightsOfEachMachine()) as runner:
             return runner.run(_Run(scene, stop, at, second).play())
     finally:
         structlog.configure(**logs)

@@ -3,7 +3,6 @@
 import asyncio
 import hashlib
 import logging
-import os
 import random
 import uuid
 from collections import Counter
@@ -16,7 +15,7 @@ from unittest import mock
 import structlog
 
 from epochfence.audit.verify_findings import FindingKind
-from epochfence.clients import dispatch_loop, planner_call
+from epochfence.clients import dispatch_loop
 from epochfence.clients.compensator import Compensator
 from epochfence.clients.gateway import ToolGateway
 from epochfence.clients.journal.file import MemoryJournal
@@ -32,6 +31,7 @@ from tests.support.seeded.people import Person, draw_plans
 from tests.support.seeded.processes import LeftInProcesses, Process, SeededLoop
 from tests.support.seeded.scribes import Scribes
 from tests.support.seeded.world import Plan, World
+from tests.support.simulation import isolated_runner
 
 REST_S = 60.0
 """Quiet for so long, longer than any watchdog, retry, standstill or open transaction lasts, is rest."""
@@ -66,10 +66,8 @@ def run_seed(seed: int, kind: type[SeededCluster] = SeededCluster, ledgers: bool
     with (
         _silence(),
         mock.patch.object(uuid, "uuid4", draw),
-        mock.patch.object(os, "urandom", ids.randbytes),
         mock.patch.object(dispatch_loop, "SAVE_EVERY_S", chance.dice.choice((2.0, 10.0))),
-        mock.patch.object(planner_call, "ABANDONED", LeftInProcesses()),
-        asyncio.Runner(loop_factory=lambda: SeededLoop(chance)) as runner,
+        isolated_runner(lambda: SeededLoop(chance), ids, LeftInProcesses()) as runner,
     ):
         cluster = runner.run(_Scene(chance, kind, judged_twice=seed % _JUDGED_TWICE == 0, ledgers=ledgers).play())
     digest = hashlib.sha256("\n".join(chance.happened).encode())

@@ -9,21 +9,19 @@
 
 import asyncio
 import logging
-import os
 import random
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import permutations, product
 from typing import NamedTuple
-from unittest import mock
 
 import structlog
 
 from epochfence.agents import NotDone
-from epochfence.clients import planner_call
 from epochfence.clients.ledgers import Ledgers
 from tests.support.replicas.holds.world import BLOCKS, Replica, Request, World, effects_of, model_of
 from tests.support.replicas.machines import MachinesLoop, RightsOfEachMachine, outside
+from tests.support.simulation import isolated_runner
 
 _ROLL_BACK_A, _ROLL_BACK_B = Request("rollback", "a"), Request("rollback", "b")
 _PAUSE_S, _REST_S, _PATIENCE_S, _TWO_DAYS_S = 2.0, 60, 600, 2 * 24 * 3600
@@ -77,11 +75,7 @@ def _in_virtual_time(scene):
             stage.end()
 
     try:
-        with (
-            mock.patch.object(os, "urandom", random.Random(0).randbytes),
-            mock.patch.object(planner_call, "ABANDONED", RightsOfEachMachine()),
-            asyncio.Runner(loop_factory=MachinesLoop) as runner,
-        ):
+        with isolated_runner(MachinesLoop, random.Random(0), RightsOfEachMachine()) as runner:
             return runner.run(play())
     finally:
         structlog.configure(**logs)
