@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import epochfence
+from epochfence.testing.brokers import cannot
 from tests.support.logs.file_log import end_processors
 from tests.support.processes.tutorial import README_EXAMPLE, assert_output_of_the_readme
 
@@ -153,7 +154,7 @@ def editable(tmp_path_factory: pytest.TempPathFactory) -> Installed:
 def from_git(tmp_path_factory: pytest.TempPathFactory) -> Installed:
     """The newest commit, with an extra, in the form that docs/guides/install.md gives."""
     if not (REPOSITORY / ".git").exists():
-        pytest.skip("not a git checkout")
+        cannot("not a git checkout")
     address = f"epochfence[console] @ git+file://localhost{REPOSITORY}"
     return with_the_packages_of_this_environment(tmp_path_factory.mktemp("git"), "--no-compile", address)
 
@@ -178,8 +179,9 @@ def test_the_wheel_has_every_module_of_the_checkout(wheel: Path) -> None:
     assert modules <= set(zipfile.ZipFile(wheel).namelist())
 
 
-@pytest.mark.skipif(not COMPILED.exists(), reason="`make compiled` was not run")
 def test_a_compiled_wheel_adds_machine_code_for_this_machine_and_no_other_name() -> None:
+    if not COMPILED.exists():
+        cannot("`make compiled` was not run")
     (information,) = COMPILED.glob("epochfence-*.dist-info")
     machine_code = list(COMPILED.rglob("*.so"))
     if machine_code:

@@ -8,27 +8,22 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from agents import Agent as OpenAIAgent
+from agents import RunConfig, Runner
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessage
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
+from pydantic_ai import Agent, Tool
 
 from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents.langchain import FenceMiddleware
+from epochfence.agents.openai_agents import fenced_tool
+from epochfence.agents.pydantic_ai import FenceCapability
 from epochfence.testing import MemoryCluster
-
-for package in ("agents", "langchain", "pydantic_ai"):
-    pytest.importorskip(package, reason="`make setup` brings it")
-
-from agents import Agent as OpenAIAgent  # noqa: E402
-from agents import RunConfig, Runner  # noqa: E402
-from langchain.agents import create_agent  # noqa: E402
-from langchain_core.messages import AIMessage  # noqa: E402
-from langchain_core.tools import tool  # noqa: E402
-from langgraph.checkpoint.memory import InMemorySaver  # noqa: E402
-from langgraph.graph import START, MessagesState, StateGraph  # noqa: E402
-from langgraph.prebuilt import ToolNode  # noqa: E402
-from pydantic_ai import Agent, Tool  # noqa: E402
-
-from epochfence.agents.langchain import FenceMiddleware  # noqa: E402
-from epochfence.agents.openai_agents import fenced_tool  # noqa: E402
-from epochfence.agents.pydantic_ai import FenceCapability  # noqa: E402
-from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai  # noqa: E402
+from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
 
 ASKS = [[("call_0", {"seat": 12})], [("call_1", {"seat": 13})], "done"]
 THREAD: Any = {"configurable": {"thread_id": "trip-7"}}

@@ -23,7 +23,7 @@ from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.incident import acted_out
 from tests.support.logs.memory_archive import MemoryArchive
 from tests.support.processes.audit_verb import Said, run_audit
-from tests.support.processes.browser import needs_browser, runs_a_foreign_script, show, tab, without_policy
+from tests.support.processes.browser import runs_a_foreign_script, show, tab, without_policy
 from tests.support.processes.pages import EVIL, Parsed
 
 Tell = Callable[..., Said]
@@ -338,7 +338,6 @@ _LOOKS = """() => {
 }"""
 
 
-@needs_browser
 @pytest.mark.parametrize("width", [1280, 500])
 def test_in_a_real_browser_it_fits_and_nothing_foreign_runs(tmp_path: Path, width: int) -> None:
     text = report_page(make_report(incident(EVIL_ID, EVIL)), {EVIL_ID: "x.html"})

@@ -22,7 +22,7 @@ from epochfence.console.access import TOKEN_VARIABLE, AccessRules
 from epochfence.errors import UsageError
 from tests.support.logs import staged_incident as shop
 from tests.support.logs.file_log import address, end_processors, run, until
-from tests.support.processes.browser import needs_browser, show, tab, without_policy
+from tests.support.processes.browser import show, tab, without_policy
 from tests.support.processes.pages import Parsed
 from tests.support.processes.verbs import ROOT, command_line, environment, run_verb, start_verb
 
@@ -377,7 +377,6 @@ _TOO_WIDE = """() => {
 }"""
 
 
-@needs_browser
 @pytest.mark.parametrize("link", ["./", f"call?{urlencode({'id': shop.EVIL_ID})}"], ids=["first page", "call"])
 def test_in_a_narrow_browser_a_page_fits_and_nothing_foreign_runs(console, tmp_path, link):
     with tab(500) as shown:
@@ -386,7 +385,6 @@ def test_in_a_narrow_browser_a_page_fits_and_nothing_foreign_runs(console, tmp_p
         assert shown.title() != "taken"
 
 
-@needs_browser
 def test_in_a_browser_the_first_page_says_for_as_long_as_the_console_does_not_answer(console):
     with tab() as shown:
         shown.goto(str(console.base_url))
@@ -398,7 +396,6 @@ def test_in_a_browser_the_first_page_says_for_as_long_as_the_console_does_not_an
         notice.wait_for(state="hidden")  # so the page's own policy lets it ask
 
 
-@needs_browser
 def test_in_a_browser_an_opened_command_stays_open_when_the_first_page_changes(console):
     changed = console.get("/").text.replace("4 calls need", "5 calls need")
     with tab() as shown:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from epochfence.testing.brokers import cannot
 from tests.support.runner import suites
 from tests.support.runner.suites import (
     ONE_PLUGIN,
@@ -83,7 +84,7 @@ def test_the_commands_of_ci_run_each_suite_once() -> None:
         return [suite for names in runs for suite in suites_named(names.split())]
 
     if not (ROOT / ".ci" / "run").exists() or not shutil.which("make"):
-        pytest.skip("this needs make and a checkout")
+        cannot("this needs make and a checkout")
     targets = re.findall(r"^make (\S+)", (ROOT / ".ci" / "run").read_text("utf-8"), re.MULTILINE)
     assert sorted(suite for target in targets for suite in suites_of(target)) == sorted(SUITES)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from epochfence.audit.render.timeline import page
-from tests.support.processes.browser import needs_browser, runs_a_foreign_script, show, tab, without_policy
+from tests.support.processes.browser import runs_a_foreign_script, show, tab, without_policy
 from tests.support.processes.pages import EVIL
 from tests.unit.audit.test_audit_timeline import ghost_write, of
 
@@ -19,7 +19,6 @@ _LOOKS = """() => {
 }"""
 
 
-@needs_browser
 def test_in_a_real_browser_an_arrow_opens_its_details_and_nothing_foreign_runs(tmp_path: Path) -> None:
     text = page(of(ghost_write("7", EVIL)))
     with tab() as shown:

@@ -5,8 +5,6 @@ import shutil
 import subprocess
 import sys
 
-import pytest
-
 from epochfence.testing.brokers import cannot
 from tests.support.processes.verbs import ROOT
 
@@ -30,7 +28,6 @@ def test_the_program_passes_mypy():
 
 
 def test_the_program_passes_pyright():
-    pytest.importorskip("pyright", reason="`make setup` brings it")
     if shutil.which("node") is None:
         cannot("pyright needs Node.js")
     # With this variable the package uses the checker that it contains, and asks no index for a newer one.

@@ -10,6 +10,7 @@ import pytest
 from epochfence import settings
 from epochfence.errors import UsageError
 from epochfence.settings import Settings, load_settings
+from epochfence.testing.brokers import cannot
 from tests.support.processes.verbs import command_line, environment
 
 ROOT = Path(__file__).parents[2]
@@ -50,6 +51,8 @@ def test_a_variable_that_there_is_not_is_told_in_one_line(tmp_path: Path) -> Non
 def test_every_variable_of_this_repository_and_of_a_container_cluster_is_known(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    if not (ROOT / ".git").exists():
+        cannot("not a git checkout")
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     texts = [(ROOT / name).read_bytes() for name in tracked.split("\0") if name and (ROOT / name).is_file()]
     named = {name.decode() for text in texts for name in re.findall(rb"\bEPOCHFENCE_[A-Z0-9_]*[A-Z0-9]\b", text)}

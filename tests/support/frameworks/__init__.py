@@ -1,16 +1,13 @@
 """One conversation with one fenced tool, in each agent framework: so that one test can ask the same of all."""
 
-import os
 import sys
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-import pytest
-
+from epochfence.testing.brokers import cannot
 from tests.support.frameworks.conversation import Conversation
-from tests.support.runner.suites import REQUIRE
 
 FRAMEWORKS = {
     "langchain": "OnLangChain",
@@ -25,15 +22,15 @@ _PACKAGES = {"openai_agents": "agents", "loop": "anthropic"}
 
 def require(framework: str) -> None:
     """Skip the test where the framework is not installed."""
-    if find_spec(_PACKAGES.get(framework, framework)) is None and os.environ.get(REQUIRE) != "1":
-        pytest.skip(f"{framework} is not installed: `make setup` brings it")
+    if find_spec(_PACKAGES.get(framework, framework)) is None:
+        cannot(f"{framework} is not installed: `make setup` brings it")
 
 
 def python_with_google_adk() -> str:
     """The interpreter of the environment that has Google's ADK. Skips the test where there is none."""
     python = Path(sys.prefix) / "google-adk" / "bin" / "python"
-    if not python.exists() and os.environ.get(REQUIRE) != "1":
-        pytest.skip("Google's ADK is not installed: `make google-adk` brings it")
+    if not python.exists():
+        cannot("Google's ADK is not installed: `make google-adk` brings it")
     return str(python)
 
 

@@ -7,10 +7,9 @@ import re
 import shutil
 from contextlib import closing, contextmanager
 
-import pytest
+from epochfence.testing.brokers import cannot
 
 BROWSER = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-needs_browser = pytest.mark.skipif(BROWSER is None, reason="no Chromium on this machine")
 
 _ONLY_LOOPBACK = ["--disable-quic", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
 FOREIGN_SCRIPT = "<script>document.title = 'taken'</script>"
@@ -21,6 +20,8 @@ def tab(width=1280):
     """An empty tab of a new browser: Playwright's `Page`."""
     from playwright.sync_api import sync_playwright
 
+    if BROWSER is None:
+        cannot("no Chromium on this machine")
     with sync_playwright() as playwright:
         options = {"args": _ONLY_LOOPBACK, "ignore_default_args": ["--hide-scrollbars"]}
         with closing(playwright.chromium.launch(executable_path=BROWSER, **options)) as browser:

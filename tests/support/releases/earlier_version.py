@@ -5,8 +5,7 @@ import subprocess
 import zipfile
 from pathlib import Path
 
-import pytest
-
+from epochfence.testing.brokers import cannot
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import ROOT, environment
 
@@ -25,19 +24,19 @@ def unpack(directory: Path) -> Path:
     try:
         set_aside = _git("log", "--diff-filter=A", "--format=%H", "--", "schemas/earlier/1/decision.avsc").split()[-1]
     except (subprocess.CalledProcessError, IndexError, OSError):
-        pytest.skip("the history is not here")
+        cannot("the git history is missing: `git fetch --unshallow` gets it")
     return unpack_commit(f"{set_aside.decode()}^", directory)
 
 
 def unpack_commit(commit: str, directory: Path) -> Path:
     """Put the source of a commit into a directory. Returns the package's folder.
 
-    Skips the test where there is no history.
+    Without the history the test is skipped, or fails in CI.
     """
     try:
         packed = _git("archive", "--format=zip", commit, "processor", "schemas", "topics")
     except (subprocess.CalledProcessError, OSError):
-        pytest.skip("the history is not here")
+        cannot("the git history is missing: `git fetch --unshallow` gets it")
     zipfile.ZipFile(io.BytesIO(packed)).extractall(directory)
     return directory / "processor"
 

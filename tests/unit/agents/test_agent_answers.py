@@ -4,25 +4,20 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from agents import Agent as OpenAIAgent
+from agents import RunConfig, Runner, ToolOutputImage, function_tool
+from langchain.agents import create_agent
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+from pydantic_ai import Agent, BinaryImage, ToolReturn
+from pydantic_ai.models.test import TestModel
 
 from epochfence.agents import Fence, fenced
+from epochfence.agents.langchain import FenceMiddleware
+from epochfence.agents.openai_agents import fenced_tool
+from epochfence.agents.pydantic_ai import FenceCapability
 from epochfence.testing import MemoryCluster, run
-
-for package in ("agents", "langchain", "pydantic_ai"):
-    pytest.importorskip(package, reason="`make setup` brings it")
-
-from agents import Agent as OpenAIAgent  # noqa: E402
-from agents import RunConfig, Runner, ToolOutputImage, function_tool  # noqa: E402
-from langchain.agents import create_agent  # noqa: E402
-from langchain_core.tools import tool  # noqa: E402
-from langgraph.checkpoint.memory import InMemorySaver  # noqa: E402
-from pydantic_ai import Agent, BinaryImage, ToolReturn  # noqa: E402
-from pydantic_ai.models.test import TestModel  # noqa: E402
-
-from epochfence.agents.langchain import FenceMiddleware  # noqa: E402
-from epochfence.agents.openai_agents import fenced_tool  # noqa: E402
-from epochfence.agents.pydantic_ai import FenceCapability  # noqa: E402
-from tests.support.frameworks import on_langchain, on_openai_agents  # noqa: E402
+from tests.support.frameworks import on_langchain, on_openai_agents
 
 PICTURE = BinaryImage(b"\x89PNG\xff", media_type="image/png")
 

@@ -7,33 +7,28 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 
+import agents
+import fastmcp
+import mcp
+import pydantic_ai
 import pytest
+from agents.testing import ScriptedModel
+from agents.testing.model import assistant_message, function_call
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessage
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+from mcp.server.mcpserver import MCPServer
+from pydantic_ai.models.function import FunctionModel
 
 from epochfence.agents import Fence, fenced, this_call
+from epochfence.agents.fastmcp import FenceMiddleware as FastMCPMiddleware
+from epochfence.agents.langchain import FenceMiddleware
+from epochfence.agents.mcp import FencedTools
+from epochfence.agents.openai_agents import fenced_tool
+from epochfence.agents.pydantic_ai import FenceCapability
 from epochfence.testing import MemoryCluster, run
-
-for package in ("agents", "fastmcp", "langchain", "mcp", "pydantic_ai"):
-    pytest.importorskip(package, reason="`make setup` brings it")
-
-import agents  # noqa: E402
-import fastmcp  # noqa: E402
-import mcp  # noqa: E402
-import pydantic_ai  # noqa: E402
-from agents.testing import ScriptedModel  # noqa: E402
-from agents.testing.model import assistant_message, function_call  # noqa: E402
-from langchain.agents import create_agent  # noqa: E402
-from langchain_core.messages import AIMessage  # noqa: E402
-from langchain_core.tools import tool  # noqa: E402
-from langgraph.checkpoint.memory import InMemorySaver  # noqa: E402
-from mcp.server.mcpserver import MCPServer  # noqa: E402
-from pydantic_ai.models.function import FunctionModel  # noqa: E402
-
-from epochfence.agents.fastmcp import FenceMiddleware as FastMCPMiddleware  # noqa: E402
-from epochfence.agents.langchain import FenceMiddleware  # noqa: E402
-from epochfence.agents.mcp import FencedTools  # noqa: E402
-from epochfence.agents.openai_agents import fenced_tool  # noqa: E402
-from epochfence.agents.pydantic_ai import FenceCapability  # noqa: E402
-from tests.support.frameworks import on_langchain  # noqa: E402
+from tests.support.frameworks import on_langchain
 
 SEAT = {"seat": 12}
 META = {"dev.epochfence/idempotency-key": "trip-7/3/call_0"}

@@ -165,7 +165,6 @@ def test_one_tool_call_id_for_two_calls(agent: Agent, where: str) -> None:
 
 
 def test_one_tool_call_id_for_two_tools_of_a_message() -> None:
-    pytest.importorskip("langchain", reason="`make setup` brings it")
     from langchain.agents import create_agent
     from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
     from langchain_core.tools import tool
@@ -201,7 +200,6 @@ def test_one_tool_call_id_for_two_tools_of_a_message() -> None:
 
 
 def test_equal_calls_of_two_parallel_sub_agents() -> None:
-    pytest.importorskip("agents", reason="`make setup` brings it")
     from agents import Agent as OpenAIAgent
     from agents import RunConfig, Runner
     from agents.testing import ScriptedModel

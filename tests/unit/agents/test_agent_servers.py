@@ -6,20 +6,18 @@ from dataclasses import dataclass
 from datetime import date
 from typing import Any
 
+import fastmcp
+import mcp
 import pytest
+from mcp.server.mcpserver import MCPServer
+from mcp.shared.exceptions import MCPError
+from mcp_types import ImageContent
 
 from epochfence.agents import Fence, fenced
+from epochfence.agents.fastmcp import FenceMiddleware
+from epochfence.agents.mcp import FencedTools
 from epochfence.testing import MemoryCluster, run
 from tests.support.frameworks.conversation import Seats
-
-mcp = pytest.importorskip("mcp", reason="`make setup` brings it")
-fastmcp = pytest.importorskip("fastmcp", reason="`make setup` brings it")
-from mcp.server.mcpserver import MCPServer  # noqa: E402
-from mcp.shared.exceptions import MCPError  # noqa: E402
-from mcp_types import ImageContent  # noqa: E402
-
-from epochfence.agents.fastmcp import FenceMiddleware  # noqa: E402
-from epochfence.agents.mcp import FencedTools  # noqa: E402
 
 
 def on_mcp(fence: Fence, tool: Any, name: str) -> Any:

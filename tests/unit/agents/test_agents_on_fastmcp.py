@@ -4,12 +4,6 @@ import asyncio
 from typing import Any
 
 import pytest
-
-from epochfence.agents import Fence, fenced
-from epochfence.testing import MemoryCluster
-from tests.support.frameworks.conversation import Seats, in_a_fence
-
-pytest.importorskip("fastmcp", reason="`make setup` brings it")
 from fastmcp import Client, Context, FastMCP
 from fastmcp.dependencies import Depends
 from fastmcp.server.middleware.error_handling import RetryMiddleware
@@ -17,9 +11,12 @@ from mcp.server.auth.middleware.auth_context import auth_context_var
 from mcp.server.auth.middleware.bearer_auth import AuthenticatedUser
 from mcp.server.auth.provider import AccessToken
 
+from epochfence.agents import Fence, fenced
 from epochfence.agents.fastmcp import FenceMiddleware
 from epochfence.agents.mcp import conversation_of
 from epochfence.agents.take_back import take_back_tool
+from epochfence.testing import MemoryCluster
+from tests.support.frameworks.conversation import Seats, in_a_fence
 
 KEY = {"dev.epochfence/idempotency-key": "trip-7/1"}
 
@@ -145,7 +142,8 @@ def test_a_signed_in_user_takes_back_nothing_of_another_user_with_the_same_conve
     [(True, KEY, [1]), (True, None, [1]), (False, None, [1, 1]), (False, KEY, [])],
 )
 def test_a_background_task_is_fenced_or_refused_by_name(has_key: bool, meta: Any, wanted: list[int]) -> None:
-    tasks = pytest.importorskip("fastmcp_tasks", reason="`make setup` brings it")
+    import fastmcp_tasks as tasks
+
     seats = Seats()
     book = seats.booking(key=(lambda args: args["seat"]) if has_key else None, timeout=60)
 

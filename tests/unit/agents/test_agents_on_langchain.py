@@ -4,15 +4,6 @@ import asyncio
 from typing import Annotated, Any
 
 import pytest
-
-from epochfence.agents import Fence, fenced
-from epochfence.agents.take_back import take_back_tool
-from epochfence.errors import UsageError
-from epochfence.testing import MemoryCluster
-from epochfence.testing.adapter_scenes import Ask, Script
-from tests.support.frameworks.conversation import Seats, books, in_a_fence
-
-pytest.importorskip("langchain", reason="`make setup` brings it")
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware, wrap_model_call
 from langchain.tools import InjectedState, InjectedToolCallId, ToolRuntime
@@ -24,7 +15,13 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command, Send, interrupt
 
+from epochfence.agents import Fence, fenced
 from epochfence.agents.langchain import FenceMiddleware, rollback_to_blocking
+from epochfence.agents.take_back import take_back_tool
+from epochfence.errors import UsageError
+from epochfence.testing import MemoryCluster
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.frameworks.conversation import Seats, books, in_a_fence
 from tests.support.frameworks.on_langchain import Follows, ScriptedModel, agent_with, said
 
 PLEASE: Any = {"messages": ["please"]}

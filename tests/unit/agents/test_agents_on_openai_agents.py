@@ -3,14 +3,6 @@
 from typing import Any
 
 import pytest
-
-from epochfence.agents import Fence, FenceAwayError, fenced
-from epochfence.errors import UsageError
-from epochfence.testing import MemoryCluster, run
-from epochfence.testing.adapter_scenes import Ask, Script
-from tests.support.frameworks.conversation import Seats, books, in_a_fence
-
-pytest.importorskip("agents", reason="`make setup` brings it")
 from agents import (
     Agent,
     GuardrailFunctionOutput,
@@ -23,7 +15,12 @@ from agents import (
     output_guardrail,
 )
 
+from epochfence.agents import Fence, FenceAwayError, fenced
 from epochfence.agents.openai_agents import fenced_run, fenced_tool
+from epochfence.errors import UsageError
+from epochfence.testing import MemoryCluster, run
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.frameworks.conversation import Seats, books, in_a_fence
 from tests.support.frameworks.on_openai_agents import agent_with, follows
 
 

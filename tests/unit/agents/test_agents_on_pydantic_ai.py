@@ -5,12 +5,6 @@ import json
 from typing import Any
 
 import pytest
-
-from epochfence.agents import Fence, fenced
-from epochfence.testing.adapter_scenes import Script
-from tests.support.frameworks.conversation import Seats, books, in_a_fence
-
-pytest.importorskip("pydantic_ai", reason="`make setup` brings it")
 from pydantic_ai import (
     Agent,
     BinaryImage,
@@ -25,7 +19,10 @@ from pydantic_ai import (
 from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 
+from epochfence.agents import Fence, fenced
 from epochfence.agents.pydantic_ai import FenceCapability
+from epochfence.testing.adapter_scenes import Script
+from tests.support.frameworks.conversation import Seats, books, in_a_fence
 from tests.support.frameworks.on_pydantic_ai import agent_with, follows
 
 

@@ -5,21 +5,11 @@ import json
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
-import pytest
-
-from epochfence.agents import Fence, fenced
-from epochfence.errors import UsageError
-from epochfence.testing import MemoryCluster, run
-from epochfence.testing.adapter_scenes import Ask, Script
-
-pytest.importorskip("langchain", reason="`make setup` brings it")
-pytest.importorskip("pydantic_ai", reason="`make setup` brings it")
-pytest.importorskip("agents", reason="`make setup` brings it")
-pytest.importorskip("fastmcp", reason="`make setup` brings it")
 import agents
 import fastmcp
 import httpx2
 import pydantic_ai
+import pytest
 from agents.mcp import MCPServerStdio, MCPUtil
 from langchain.agents import create_agent
 from langchain.agents.middleware import ToolRetryMiddleware
@@ -28,10 +18,14 @@ from langchain_core.tools import BaseTool, StructuredTool, ToolException, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic_ai.mcp import MCPToolset
 
+from epochfence.agents import Fence, fenced
 from epochfence.agents import fastmcp as for_fastmcp
 from epochfence.agents.langchain import FenceMiddleware
 from epochfence.agents.openai_agents import fenced_run
 from epochfence.agents.pydantic_ai import FenceCapability
+from epochfence.errors import UsageError
+from epochfence.testing import MemoryCluster, run
+from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
 from tests.support.frameworks.conversation import in_a_fence
 

@@ -7,19 +7,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Any, TypedDict
 
-import pytest
-
-from epochfence.agents import Fence, fenced
-from epochfence.agents.history.rules import BRIDGE
-from epochfence.testing import MemoryCluster, run
-from epochfence.testing.adapter_scenes import Ask, Script
-from tests.support.frameworks.conversation import Seats, books, in_a_fence
-
-pytest.importorskip("langchain", reason="`make setup` brings it")
-pytest.importorskip("pydantic_ai", reason="`make setup` brings it")
-pytest.importorskip("agents", reason="`make setup` brings it")
 import agents
 import pydantic_ai
+import pytest
 from agents.extensions.handoff_filters import remove_all_tools
 from langchain.agents import create_agent, middleware
 from langchain_core.tools import tool
@@ -31,10 +21,15 @@ from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.toolsets import WrapperToolset
 from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 
+from epochfence.agents import Fence, fenced
+from epochfence.agents.history.rules import BRIDGE
 from epochfence.agents.langchain import FenceMiddleware, only_new_calls
 from epochfence.agents.openai_agents import fenced_run, fenced_tool
 from epochfence.agents.pydantic_ai import FenceCapability
+from epochfence.testing import MemoryCluster, run
+from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
+from tests.support.frameworks.conversation import Seats, books, in_a_fence
 
 PLEASE: Any = {"messages": ["please"]}
 THREAD: Any = {"configurable": {"thread_id": "trip-7"}}

@@ -19,6 +19,7 @@ import typer
 
 from epochfence.cli.main import GROUPS
 from epochfence.public import PUBLIC_API
+from epochfence.testing.brokers import cannot
 from tests.support.runner.suites import SUITES
 
 REPOSITORY = Path(__file__).parents[3]
@@ -391,7 +392,7 @@ def test_every_test_belongs_to_a_suite_that_runs() -> None:
 def tracked_texts() -> Iterator[tuple[str, str]]:
     listed = subprocess.run(["git", "ls-files"], cwd=REPOSITORY, capture_output=True, text=True, check=False)
     if listed.returncode != 0:
-        pytest.skip("not a git checkout: an sdist has nothing more to say here")
+        cannot("not a git checkout: an sdist has nothing more to say here")
     for name in listed.stdout.splitlines():
         path = REPOSITORY / name
         if path.is_file() and path != Path(__file__):
