@@ -37,7 +37,7 @@ INSTALL_PACKAGES ?= $(PIP_INSTALL) --no-compile
 INSTALL_FOR_ADK ?= $(BIN)/python -m pip --python $(GOOGLE_ADK) install --quiet --disable-pip-version-check --no-compile
 INSTALL_FOR_DOCS ?= $(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 
-.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all compatibility bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation lint check container-images broker-start broker-stop clean
+.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all test-release compatibility bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation lint check container-images broker-start broker-stop clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 20
@@ -115,8 +115,11 @@ $(DOCS)/.installed: pyproject.toml $(LOCK)
 test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: under five minutes
 	@$(BIN)/python -m tests.support.runner.suites --types $(or $(SUITES),quick)
 
-test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: about half an hour
+test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: about twenty minutes
 	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
+
+test-release: lint compiled google-adk ## Run all suites with every seed and case, of which the two above take a share: an hour
+	@EPOCHFENCE_TEST_ROTATION=all $(BIN)/python -m tests.support.runner.suites --types $(SUITES)
 
 compatibility: setup ## Compare imperfect tools under faults on this tree and on the releases: a minute or two (ROWS='one_write/*': print these)
 	@set -f; $(BIN)/python -m $(if $(ROWS),tests.support.releases.table $(ROWS),pytest -q tests/unit/repository/test_compatibility_rules.py tests/system/test_compatibility_table.py)

@@ -13,6 +13,8 @@ from hypothesis import HealthCheck, settings
 from epochfence.logger import CONNECTION_FAILURES
 from tests.support.runner import warm_start
 
+pytest_plugins = ["tests.support.runner.rotation", "tests.support.runner.timing"]
+
 gc.disable()
 
 # Each run tries the same examples, and a busy machine fails none. `--hypothesis-profile=default` tries new ones.
@@ -28,6 +30,22 @@ def pytest_collection() -> Generator[None, Any, Any]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def cheap_garbage_collection(request: pytest.FixtureRequest) -> None:
+    """Skip what earlier test files have imported and cached. A collection of all that takes a second."""
+    # This also closes forgotten Kafka clients. If their broker is gone, each one connects twenty times a second.
+    gc.collect()
+    # A frozen client would never be closed.
+    if request.path.parent.name != "integration":
+        gc.freeze()
+        gc.set_threshold(20_000)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.path.parent.name == "integration":
+        item.add_marker(pytest.mark.integration)
 
 
 @pytest.fixture(autouse=True)

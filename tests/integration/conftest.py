@@ -1,6 +1,5 @@
 """The broker and the database that this suite runs on, and a corner of each for each test."""
 
-import gc
 import signal
 from collections.abc import Iterator
 
@@ -13,12 +12,6 @@ from tests.support.servers.postgres import Postgres
 
 # A shell that runs the tests in the background has them ignore Ctrl-C, and so would every process that they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-@pytest.fixture(autouse=True, scope="module")
-def no_forgotten_clients() -> None:
-    """Close the Kafka clients of earlier tests. If their broker is gone, each one connects twenty times a second."""
-    gc.collect()
 
 
 @pytest.fixture(scope="session")

@@ -11,6 +11,7 @@ from tests.support.black_box.play import play, play_reused_ids
 from tests.support.replicas.small_pools import CHECKS_BEFORE_WAITING
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("first", range(0, 200, 20))
 def test_the_backend_holds_what_the_conversations_were_told(first):
     assert {seed: faults for seed in range(first, first + 20) if (faults := play(seed).faults)} == {}
@@ -28,8 +29,9 @@ def test_consecutive_seeds_call_a_tool_with_every_combination_of_options():
     assert {plan.tools[job.tool] for plan in plans for job in plan.jobs} == set(COMBINATIONS)
 
 
-def test_a_seed_is_the_same_each_time():
-    assert [seed for seed in range(20) if play(seed).trace != play(seed).trace] == []
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.rotating) for seed in range(1, 20))])
+def test_a_seed_is_the_same_each_time(seed):
+    assert play(seed).trace == play(seed).trace
 
 
 async def undoes_nothing(*_):

@@ -57,6 +57,7 @@ def named(settings: ExplorationSettings) -> str:
     return "-".join(words + ["idempotent"] * settings.idempotent + ["hostile"] * (settings.hostile > 0))
 
 
+@pytest.mark.rotating(one_in=3)
 @pytest.mark.parametrize(("settings", "states", "depth"), PINNED, ids=[named(pinned[0]) for pinned in PINNED])
 def test_every_property_holds_in_every_state(settings: ExplorationSettings, states: int, depth: int) -> None:
     explored = explored_whole(settings)

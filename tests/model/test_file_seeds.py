@@ -15,6 +15,7 @@ def failing(seeds: range) -> dict[int, list[str]]:
     return {run.seed: run.problems for run in runs if run.problems}
 
 
+@pytest.mark.rotating(one_in=6)
 @pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
 def test_seeded_runs_on_a_file_hold_every_property(first: int) -> None:
     assert not failing(range(first, first + BLOCK))

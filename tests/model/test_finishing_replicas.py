@@ -12,6 +12,7 @@ def wrong(runs):
     return [str(played) for played in runs if played.wrong]
 
 
+@pytest.mark.rotating(one_in=4, each="mode")
 @pytest.mark.parametrize("mode", ["finish", "undo"])
 @pytest.mark.parametrize("part", range(4))
 def test_the_backend_holds_what_the_model_has_read(mode, part):

@@ -18,6 +18,7 @@ def broken(runs):
     return [str(played) for played in runs if not played.keeps_the_promise]
 
 
+@pytest.mark.rotating(one_in=2, each="scene")
 @pytest.mark.parametrize("second", SECONDS)
 @pytest.mark.parametrize(
     ("scene", "every"),
@@ -27,6 +28,7 @@ def test_the_shop_holds_what_the_callers_were_told(scene, every, second):
     assert broken(explore(scene, ["crash"], every, second)) == []
 
 
+@pytest.mark.rotating(one_in=2)
 @pytest.mark.parametrize("second", SECONDS)
 def test_finishing_and_escalated_calls(second):
     runs = finishing.explore(finishing.scenes()[::37], every=61, second=second)

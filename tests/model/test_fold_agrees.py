@@ -97,6 +97,7 @@ def assert_decided(lines: list[bytes], retention_ms: int, wanted: list[dict[str,
     assert len(got) == len(lines)
 
 
+@pytest.mark.rotating(one_in=4, each="rules_version")
 @pytest.mark.parametrize("rules_version", [1, 2, 3])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_fold_agrees_with_the_reference(seed: int, rules_version: int) -> None:

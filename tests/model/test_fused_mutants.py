@@ -52,6 +52,7 @@ def compare_with_the_fold(module: str) -> None:
     proof.test_each_damage_of_each_byte_of_an_event("failed")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", [one for one in mutants() if INVARIANTS not in one.name], ids=lambda one: one.name)
 def test_a_mutant_of_the_fused_path_is_caught(mutant: Mutant) -> None:
     with in_place(mutant), pytest.raises((AssertionError, AttributeError, ValueError, pytest.fail.Exception)):

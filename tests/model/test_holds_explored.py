@@ -24,9 +24,11 @@ def named(exploration, text):
     return [run for run in EXPLORATIONS[exploration]() if text in run.name]
 
 
+@pytest.mark.rotating(each="exploration")
+@pytest.mark.parametrize("part", range(5))
 @pytest.mark.parametrize(("exploration", "every"), [("in-turn", 151), ("at-once", 101), ("forgetting", 61)])
-def test_the_shop_the_reports_and_the_preview_are_those_of_the_model(exploration, every):
-    assert list(faults(named(exploration, "")[every // 2 :: every])) == []
+def test_the_shop_the_reports_and_the_preview_are_those_of_the_model(exploration, every, part):
+    assert list(faults(named(exploration, "")[every // 2 :: every][part::5])) == []
 
 
 def each_release_is_the_last():

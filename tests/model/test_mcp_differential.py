@@ -118,6 +118,7 @@ def answers_of(client):
     }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(20))
 def test_the_proxy_changes_nothing_but_duplicates(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(recipients, "ONE_TURN_S", READING_S)

@@ -28,6 +28,7 @@ def test_nobody_cries_wolf(name: str) -> None:
     assert noticed(name) is None
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name.replace(" ", "_"))
 def test_a_mutant_is_caught(mutant: Mutant) -> None:
     with in_place(mutant):

@@ -21,6 +21,7 @@ def broken(runs):
     return (str(played) for played in runs if not played.keeps_the_promise)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("scene", SCENES)
 @pytest.mark.parametrize("stop", STOPS)
 def test_the_shop_holds_what_the_callers_were_told(scene, stop):
@@ -33,6 +34,7 @@ def test_a_replica_that_wakes_up_late_erases_no_retry(scene):
     assert list(broken(explore(scene, ["long pause"]))) == []
 
 
+@pytest.mark.rotating(one_in=3, each="scene")
 @pytest.mark.parametrize("scene", ["crowd-of-undos", "crowd-of-retries", "nested", "rollback-in-flight"])
 @pytest.mark.parametrize(("stop", "slots"), [(OPERATOR, 1), (OPERATOR, 2), ("crash", 1)])
 def test_with_small_pools(scene, stop, slots):

@@ -33,6 +33,7 @@ def failing(seeds: list[int] | range) -> dict[int, list[str]]:
     return {run.seed: run.problems for run in map(run_seed, seeds) if run.problems}
 
 
+@pytest.mark.rotating(one_in=9)
 @pytest.mark.parametrize("first", range(COUNTED.stop, SEEDS, BLOCK))
 def test_seeded_runs_hold_every_property(first: int) -> None:
     assert not failing(range(first, first + BLOCK))

@@ -6,6 +6,7 @@ from tests.support.frameworks import chat_buttons, require
 from tests.support.frameworks.neutral_chats import IN_THIS_ENVIRONMENT
 
 
+@pytest.mark.rotating(each="framework")
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("has_ids", [True, False], ids=["ids", "texts"])
 @pytest.mark.parametrize("framework", IN_THIS_ENVIRONMENT)

@@ -14,6 +14,7 @@ from tests.support.providers.clients import CLIENTS_OF_LOOPS, through
 from tests.support.providers.conversations import SEEDS, talk_at_random
 
 
+@pytest.mark.rotating(one_in=2, each="scene")
 @pytest.mark.parametrize("scene", SCENES)
 @pytest.mark.parametrize("client", ["openai", "anthropic"])
 def test_a_loop_passes_the_scenarios_of_the_adapters(client, scene):

@@ -37,6 +37,7 @@ def driver_of(framework, name="Drives"):
     return getattr(import_module(f"tests.support.frameworks.on_{framework}"), name)
 
 
+@pytest.mark.rotating(each="framework")
 @pytest.mark.parametrize(("scene", "framework", "client"), PLAYED)
 def test_an_adapter_passes_the_scene_with_a_real_client(scene, framework, client):
     driver = driver_of(framework)
@@ -45,6 +46,7 @@ def test_an_adapter_passes_the_scene_with_a_real_client(scene, framework, client
     assert provider.requests
 
 
+@pytest.mark.rotating(each="framework")
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize(("framework", "name"), DRIVERS)

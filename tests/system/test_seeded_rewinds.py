@@ -5,6 +5,7 @@ import pytest
 from tests.support.frameworks import require, rewinds
 
 
+@pytest.mark.rotating(each="framework")
 @pytest.mark.parametrize("seed", range(2, 40))
 @pytest.mark.parametrize("framework", rewinds.IN_THIS_ENVIRONMENT)
 def test_a_rewind_leaves_the_kept_effects_or_refuses(framework, seed):

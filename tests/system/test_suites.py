@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -32,7 +33,8 @@ DIES = "import os\ndef test_it(): os._exit(3)\n"
 def suite(tmp_path: Path, *files: str) -> Outcome:
     for number, text in enumerate(files):
         (tmp_path / f"test_{number}.py").write_text(text)
-    return run_suite("probe", tmp_path, **ONE_PLUGIN)
+    with mock.patch.object(suites, "ROOT", tmp_path):
+        return run_suite("probe", tmp_path, **ONE_PLUGIN)
 
 
 @pytest.mark.parametrize(
@@ -128,6 +130,7 @@ def test_fails(number):
     raise ValueError("a long reason " * 100)
 """)
     assert code == 1
+    assert re.search(r"EPOCHFENCE_TEST_ROTATION=\w+ make test-all SUITES='unit'", failures)
     assert re.search(r"FAILED \S+test_crashes: .*crashed", failures)
     assert re.search(r"test_fails\[\d+\]: ValueError: a long reason", failures)
     assert re.search(r"invalid pointer\nFatal Python error: Aborted\nCurrent thread.*\n.* in test_crashes", failures)

@@ -12,6 +12,7 @@ from tests.support.providers.conversations import SEEDS
 FRAMEWORKS = {"loop": CLIENTS_OF_LOOPS, "langchain": CLIENTS, "pydantic_ai": CLIENTS, "openai_agents": CLIENTS[:2]}
 
 
+@pytest.mark.rotating(one_in=3, each="framework")
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("history", transparency.HISTORIES)
 @pytest.mark.parametrize("framework", FRAMEWORKS)

@@ -56,12 +56,14 @@ def test_the_adapter_passes_the_scene(scene: str) -> None:
     play(scene, Drives)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(("scene", "client"), list(zip(SCENES, cycle(CLIENTS_OF_ADK))))
 def test_the_adapter_passes_the_scene_with_a_real_client(scene: str, client: str) -> None:
     with through("google_adk", client):
         play(scene, Drives)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("client", CLIENTS_OF_ADK)
 @pytest.mark.parametrize("driver", [Drives, DrivesTwoAgents])
@@ -113,6 +115,7 @@ def test_agents_that_run_side_by_side_do_not_get_the_calls_of_each_other() -> No
         assert [script.times_read("is yours") for script in scripts.values()] == [1, 1, 1]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(12))
 def test_a_rewind_leaves_the_kept_effects_or_refuses(seed: int) -> None:
     rewinds.play(rewinds.GoogleADK(), seed)
@@ -363,6 +366,7 @@ def test_the_example_of_the_page_for_langchain_mcp_adapters(tmp_path) -> None:
     page.expect_one_mail()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("history", transparency.HISTORIES)
 def test_the_effects_are_equal_with_and_without_the_fence(history: str, seed: int) -> None:
@@ -397,6 +401,7 @@ def test_the_callback_gets_an_error_for_a_call_that_is_given_up() -> None:
     assert seen == ["error"]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("has_ids", [True, False])
 def test_the_effects_are_those_that_the_user_has_kept(has_ids: bool, seed: int) -> None:

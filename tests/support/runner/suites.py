@@ -8,7 +8,9 @@ With `--types`, mypy runs beside them, and its failure fails the run.
 Some suites often wait, for Kafka or a timeout. The others only compute, so they run at the same time with a lower
 priority. Their output appears at the end.
 
-The output ends with the failed tests and the crashes, a line for each suite, and `N passed, N failed, N skipped`. The
+Large matrices run in part: see rotation.py. The JUnit reports stay in build/reports.
+
+The output ends with the times, the failures, a line for each suite, and `N passed, N failed, N skipped`. The
 exit code is 0 only when nothing failed. With `EPOCHFENCE_REQUIRE_ALL_RINGS=1`, as in CI, a suite that ran no test fails
 the run. For CI, which sums up several runs, the last line is appended to the file that `EPOCHFENCE_TEST_TOTALS` names,
 and the failures to that of `EPOCHFENCE_TEST_FAILURES`.
@@ -18,18 +20,22 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 import xml.etree.ElementTree as ET
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from epochfence.testing.brokers import SHORT_LIVED_JAVA
 from tests.support.processes.verbs import PACKAGE_VARIABLE
+from tests.support.runner import rotation
 from tests.support.runner.failures import crashes, failed_tests, shortened
+from tests.support.runner.timing import list_slowest_files
 from tests.support.servers.cluster import SHARED_VARIABLE, provide
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -43,19 +49,22 @@ FAILURES = "EPOCHFENCE_TEST_FAILURES"
 CLUSTER_FACE = "EPOCHFENCE_TEST_CLUSTER"
 REQUIRE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
 COMPUTING = ("property", "model", "replay", "compiled", "packaging")
-UNIT_WORKERS = min(4, os.cpu_count() or 1)
+CORES = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+UNIT_WORKERS = min(4, CORES)
 """Unit tests seldom wait, and each worker imports all frameworks. So more workers than cores only cost time."""
 # The tests of a file in the integration suite stay together, because they share a processor.
 AT_ONCE = {
     "unit": ["-n", str(UNIT_WORKERS), "--dist", "worksteal"],
-    "system": ["-n", "3", "--dist", "worksteal"],
-    "model": ["-n", "2", "--dist", "worksteal"],
-    "integration": ["-n", "5", "--dist", "loadfile"],
+    "system": ["-n", str(min(8, CORES + 1)), "--dist", "worksteal"],
+    "model": ["-n", str(min(8, CORES)), "--dist", "worksteal"],
+    "integration": ["-n", str(min(8, 2 * CORES)), "--dist", "loadfile"],
 }
 ONE_PLUGIN = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "-p pytest_timeout"}
 """For a pytest that a test starts: the one plugin that pyproject.toml has settings for. All take a second to start."""
 QUICK_JAVA_START = "-XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote -XX:MetaspaceSize=200m"
 """The tests start Java about forty times. It need not verify the same classes, or collect garbage while it loads."""
+LOW_PRIORITY_TIMEOUT_S = 900
+"""A computing suite gets a third of the CPU time that another one gets, so a hang takes longer to tell."""
 _COLLECTED_NOTHING = 5
 
 COMPILED = ROOT / "build" / "compiled"
@@ -111,6 +120,7 @@ class Outcome:
     """The output of pytest, if it was not printed."""
     failures: Sequence[str] = ()
     crashes: Sequence[str] = ()
+    times: str = "it did not start"
 
     def line(self) -> str:
         """One line for a person."""
@@ -125,8 +135,17 @@ class Outcome:
         return self.passed + self.failed > 0
 
 
-def run_command(command: Sequence[str], variables: dict[str, str], *, is_silent: bool) -> tuple[int, str]:
-    """Returns the exit code and the output. The output is also printed as it comes, unless `is_silent`."""
+class Finished(NamedTuple):
+    """A command's result. Its CPU time includes the processes that it has waited for."""
+
+    code: int
+    output: str
+    times: str
+
+
+def run_command(command: Sequence[str], variables: dict[str, str], *, is_silent: bool) -> Finished:
+    """Run a command to its end. The output is also printed as it comes, unless `is_silent`."""
+    began_s = time.monotonic()
     environment = {**os.environ, **variables}
     # A pipe would stay open as long as any process lives that a crashed worker has left behind.
     with (
@@ -135,39 +154,47 @@ def run_command(command: Sequence[str], variables: dict[str, str], *, is_silent:
         subprocess.Popen(command, cwd=ROOT, env=environment, stdout=written, stderr=written) as process,
     ):
         while process.returncode is None:
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(timeout=0.5)
+            time.sleep(0.1)
+            ended_pid, status, usage = os.wait4(process.pid, os.WNOHANG)
+            if ended_pid:
+                process.returncode = os.waitstatus_to_exitcode(status)
             if not is_silent:
                 sys.stdout.buffer.write(output.read())
                 sys.stdout.flush()
         output.seek(0)
-        return process.returncode, output.read().decode(errors="replace")
+        times = f"{time.monotonic() - began_s:.0f} s wall, {usage.ru_utime + usage.ru_stime:.0f} s CPU"
+        return Finished(process.returncode, output.read().decode(errors="replace"), times)
 
 
 def type_errors() -> list[str]:
     """Run mypy. Returns its output if it fails."""
-    code, output = run_command([sys.executable, "-m", "mypy"], {}, is_silent=True)
+    code, output, _ = run_command([sys.executable, "-m", "mypy"], {}, is_silent=True)
     if code == 0:
         return []
     return [f"FAILED mypy, with exit code {code}", *output.splitlines()]
+
+
+def report_path(suite: str) -> Path:
+    """The JUnit report of the suite's last run."""
+    return ROOT / "build" / "reports" / f"{suite}.xml"
 
 
 def run_suite(suite: str, *targets: Path, options: Sequence[str] = (), **variables: str) -> Outcome:
     """Run pytest over `targets` and count."""
     if not all(target.exists() for target in targets):
         return Outcome(suite)
-    with tempfile.TemporaryDirectory() as scratch:
-        report = Path(scratch) / "report.xml"
-        command = [sys.executable, "-m", "pytest", "-q", "--durations=3", f"--junitxml={report}", *map(str, targets)]
-        command += [*AT_ONCE.get(suite, []), *options]
-        is_beside = suite in COMPUTING
-        if is_beside:
-            command = ["nice", "-n", "5", *command]
-        code, output = run_command(command, variables, is_silent=is_beside)
-        unprinted = output if is_beside else ""
-        if not report.exists():
-            return Outcome(suite, broken=code != _COLLECTED_NOTHING, output=unprinted, crashes=crashes(output))
-        results = ET.parse(report).getroot()
+    report = report_path(suite)
+    report.unlink(missing_ok=True)
+    command = [sys.executable, "-m", "pytest", "-q", f"--junitxml={report}", *map(str, targets)]
+    command += [*AT_ONCE.get(suite, []), *options]
+    is_beside = suite in COMPUTING
+    if is_beside:
+        command = ["nice", "-n", "5", *command, f"--timeout={LOW_PRIORITY_TIMEOUT_S}"]
+    code, output, times = run_command(command, variables, is_silent=is_beside)
+    unprinted = output if is_beside else ""
+    if not report.exists():
+        return Outcome(suite, broken=code != _COLLECTED_NOTHING, output=unprinted, crashes=crashes(output), times=times)
+    results = ET.parse(report).getroot()
     counts = list(results.iter("testsuite"))
     failed = sum(int(count.get("failures", 0)) + int(count.get("errors", 0)) for count in counts)
     skipped = sum(int(count.get("skipped", 0)) for count in counts)
@@ -175,7 +202,7 @@ def run_suite(suite: str, *targets: Path, options: Sequence[str] = (), **variabl
     # An error in a fixture's teardown counts beside the test's own verdict, so the rest can be less than nothing.
     passed = max(0, total - failed - skipped)
     broken = code not in (0, _COLLECTED_NOTHING)
-    return Outcome(suite, passed, failed, skipped, broken, unprinted, failed_tests(results), crashes(output))
+    return Outcome(suite, passed, failed, skipped, broken, unprinted, failed_tests(results), crashes(output), times)
 
 
 @contextmanager
@@ -251,6 +278,8 @@ def main() -> int:
         print(f"no such suite: {', '.join(unknown)}; there are {', '.join(SUITES)}", file=sys.stderr)
         return 2
     os.environ["JDK_JAVA_OPTIONS"] = f"{SHORT_LIVED_JAVA} {QUICK_JAVA_START}"
+    share = os.environ.get(rotation.VARIABLE) or rotation.derive_from_commit(ROOT)
+    os.environ[rotation.VARIABLE] = share
     # A run that a test starts must not add to these files.
     totals_file = os.environ.pop(TOTALS, None)
     failures_file = os.environ.pop(FAILURES, None)
@@ -258,8 +287,11 @@ def main() -> int:
         mypy = thread.submit(type_errors) if "--types" in sys.argv else None
         outcomes = run_suites(wanted)
     mypy_errors = mypy.result() if mypy else []
-    print()
+    print_times(outcomes)
+    print(f"CASES: {rotation.VARIABLE}={share}")
     failures = [line for outcome in outcomes for line in outcome.failures]
+    if failed_suites := " ".join(outcome.suite for outcome in outcomes if outcome.failed and outcome.suite in SUITES):
+        failures.insert(0, f"To run the same cases: {rotation.VARIABLE}={share} make test-all SUITES='{failed_suites}'")
     publish(shortened([*failures, *mypy_errors]), failures_file)
     publish(shortened([line for outcome in outcomes for line in outcome.crashes]), failures_file)
     if mypy:
@@ -270,6 +302,14 @@ def main() -> int:
     passed, failed, skipped = (sum(getattr(o, name) for o in outcomes) for name in ("passed", "failed", "skipped"))
     publish([f"{passed} passed, {failed} failed, {skipped} skipped"], totals_file)
     return 0 if good and not mypy_errors else 1
+
+
+def print_times(outcomes: Sequence[Outcome]) -> None:
+    """Print the slowest files, and the time of each suite."""
+    print()
+    print(*list_slowest_files(report_path(outcome.suite) for outcome in outcomes if outcome.ran()), sep="\n")
+    for outcome in outcomes:
+        print(f"TIME {outcome.suite}: {outcome.times}")
 
 
 def publish(lines: Sequence[str], path: str | None) -> None:
