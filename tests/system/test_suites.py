@@ -8,6 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import yaml
 
 from epochfence.testing.brokers import cannot
 from tests.support.runner import suites
@@ -78,17 +79,21 @@ def test_the_compiled_suite_has_every_test_that_the_others_leave_to_it() -> None
         assert "mark.interpreted" not in path.read_text("utf-8")
 
 
-def test_the_commands_of_ci_run_each_suite_once() -> None:
-    def suites_of(target: str) -> list[str]:
-        own = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "RINGS", "SUITES")}
-        planned = subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, env=own, text=True)
-        runs = re.findall(r"-m tests\.support\.runner\.suites (?:--types )?(.*)", planned)
-        return [suite for names in runs for suite in suites_named(names.split())]
-
+@pytest.mark.parametrize("is_hosted", [False, True], ids=["one machine", "the workflow"])
+def test_the_commands_of_ci_run_each_suite_once(is_hosted: bool) -> None:
     if not (ROOT / ".ci" / "run").exists() or not shutil.which("make"):
         cannot("this needs make and a checkout")
-    targets = re.findall(r"^make (\S+)", (ROOT / ".ci" / "run").read_text("utf-8"), re.MULTILINE)
-    assert sorted(suite for target in targets for suite in suites_of(target)) == sorted(SUITES)
+    script = (ROOT / ".ci" / "run").read_text("utf-8")
+    workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text("utf-8"))
+    jobs = workflow["jobs"]["linux"]["strategy"]["matrix"]["job"] if is_hosted else ["all"]
+    own = {name: value for name, value in os.environ.items() if name != "MAKEFLAGS"}
+    planned = ""
+    for job in jobs:
+        targets, names = re.search(rf'^{job}\) targets=\((.*)\) suites="?(.*?)"? ;;', script, re.MULTILINE).groups()
+        command = ["make", "--dry-run", *targets.split(), f"SUITES={names}"]
+        planned += subprocess.check_output(command, cwd=ROOT, env=own, text=True)
+    runs = re.findall(r"-m tests\.support\.runner\.suites (?:--types )?(.*)", planned)
+    assert sorted(suite for names in runs for suite in suites_named(names.split())) == sorted(SUITES)
 
 
 def test_the_compiled_suite_names_only_tests_that_exist() -> None:
