@@ -14,7 +14,7 @@ from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.planner import Planner, Terms
 from epochfence.demo.journal import RecordPlace
 from epochfence.demo.naive import Scene
-from epochfence.demo.story import CALLS, DEADLINE_MS, IN_TIME, LATE, SLOW_ANSWER_MS, TOOL, DemoCall, conclude, writes
+from epochfence.demo.story import CALLS, IN_TIME, LATE, SLOW_ANSWER_MS, TOOL, DemoCall, conclude, writes
 from epochfence.demo.world import ReservationState
 from epochfence.errors import ClusterError
 from epochfence.log.committed_decision import CommittedDecision
@@ -58,7 +58,7 @@ async def act_fenced(scene: Scene) -> None:
 async def _ask(planner: Planner, call: DemoCall) -> None:
     # The seat remembers cancelled keys. So the compensator's OK is final, and a late success is only reported.
     terms = Terms(orphans=Orphans.REPORT)
-    await planner.call(TOOL, call.seat, call_id=call.call_id, timeout_ms=DEADLINE_MS, terms=terms)
+    await planner.call(TOOL, call.seat, call_id=call.call_id, timeout_ms=call.deadline_ms, terms=terms)
 
 
 async def _until(scene: Scene, seen: Callable[[], bool], what: str) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 
 from epochfence.demo.journal import RecordPlace, SceneJournal
-from epochfence.demo.story import CALLS, DEADLINE_MS, SLOW_ANSWER_MS, TOOL, DemoCall, write
+from epochfence.demo.story import CALLS, SLOW_ANSWER_MS, TOOL, DemoCall, write
 from epochfence.demo.world import ReservationState, World
 from epochfence.engine.kafka.consumer_errors import fetch_fault, is_end_of_partition
 from epochfence.errors import EpochfenceError
@@ -152,7 +152,7 @@ class NaivePlanner(Participant):
             tool=TOOL,
             arguments=call.seat.encode(),
             idempotency_key="",
-            timeout_ms=DEADLINE_MS,
+            timeout_ms=call.deadline_ms,
             policy=Policy.COMPENSATE,
             orphans=Orphans.REPORT,
             max_epochs=8,
@@ -160,12 +160,12 @@ class NaivePlanner(Participant):
             source="planner",
             occurred_at_ms=now_ms(),
         )
-        what = f"asks for {call.seat}, deadline {DEADLINE_MS} ms"
+        what = f"asks for {call.seat}, deadline {call.deadline_ms} ms"
         self.scene.journal.tell(call.call_id, "planner", what, send=lambda: self.send(event))
 
     def handle(self, value: Event, place: RecordPlace) -> None:
         if isinstance(value, ToolCall):
-            self._deadlines[value.call_id] = (time.monotonic() + DEADLINE_MS / 1000, place.offset)
+            self._deadlines[value.call_id] = (time.monotonic() + value.timeout_ms / 1000, place.offset)
         else:
             self._deadlines.pop(value.call_id, None)
 

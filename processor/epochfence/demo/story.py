@@ -9,6 +9,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Verdict
 
 DEADLINE_MS = 800
+_QUICK_CALL_DEADLINE_MS = 30_000
 SLOW_ANSWER_MS = 1_600
 """The slow tool's answer takes at least this time, and waits until the release of the seat is recorded. So it is late
 on every machine. Nothing else in the demo is arranged."""
@@ -21,6 +22,11 @@ class DemoCall(NamedTuple):
     call_id: str
     seat: str
     tool_is_slow: bool
+
+    @property
+    def deadline_ms(self) -> int:
+        """The quick call must be in time also on a busy machine, and with connections that are still opening."""
+        return DEADLINE_MS if self.tool_is_slow else _QUICK_CALL_DEADLINE_MS
 
 
 IN_TIME = DemoCall("6", "seat 11", tool_is_slow=False)
