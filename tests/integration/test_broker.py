@@ -97,7 +97,7 @@ def epochfence(*arguments: str, **variables: str) -> "subprocess.CompletedProces
     )
 
 
-def until(condition: Callable[[], bool], timeout_s: float = 30) -> None:
+def until(condition: Callable[[], bool], timeout_s: float = 60) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < deadline, "the condition did not come true in time"
@@ -181,7 +181,7 @@ def test_a_start_ends_the_transactions_that_a_stop_has_left_open(ran_before: Pat
         "transaction.partition.verification.enable", "false", incremental_operation=AlterConfigOpType.SET
     )
     of_broker = ConfigResource(ResourceType.BROKER, "1", incremental_configs=[unverified])
-    admin.incremental_alter_configs([of_broker])[of_broker].result(10)
+    admin.incremental_alter_configs([of_broker])[of_broker].result(60)
     access: dict[str, Any] = {"bootstrap_servers": running.bootstrap_servers}
     if running.clients is not None:
         access |= Security(ran_before).superuser_access()

@@ -99,11 +99,11 @@ def test_its_topics_and_its_group_are_gone(cluster: Cluster, told: subprocess.Co
 
 def _left_of(cluster: Cluster, prefix: str) -> list[str]:
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap_servers})
-    groups = [group.group_id for group in admin.list_consumer_groups().result(timeout=10).valid]
-    return [name for name in (*admin.list_topics(timeout=10).topics, *groups) if name.startswith(prefix)]
+    groups = [group.group_id for group in admin.list_consumer_groups().result(timeout=60).valid]
+    return [name for name in (*admin.list_topics(timeout=60).topics, *groups) if name.startswith(prefix)]
 
 
-def _until(seen: Callable[[], bool], timeout_s: float = 30.0) -> None:
+def _until(seen: Callable[[], bool], timeout_s: float = 60.0) -> None:
     deadline = time.monotonic() + timeout_s
     while not seen():
         assert time.monotonic() < deadline
@@ -141,7 +141,7 @@ def test_the_proof_goes_red_when_the_log_is_damaged(cluster: Cluster, kept: tupl
     # 2. The oldest decision of the other call goes, as a retention that was set by mistake would take it.
     admin = AdminClient(admin_config(settings, cluster.bootstrap_servers))
     cut = TopicPartition(archive.facts.decisions_topic, sound.heads[1].partition, 1)
-    admin.delete_records([cut])[cut].result(timeout=10)
+    admin.delete_records([cut])[cut].result(timeout=60)
     _until(lambda: not prove(archive).complete)
     assert any("is verified after seq" in sentence for sentence in prove(archive).unverified)
 

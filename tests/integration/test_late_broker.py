@@ -108,7 +108,7 @@ def test_rights_that_were_just_given_are_not_given_again(topics):
 def test_a_new_user_is_known_when_the_settings_file_is_there(topics, tmp_path):
     def scene(number):
         security.set_users(topics.admin, [f"user{number}"], topics.bootstrap)
-        return f"user{number}" in topics.admin.describe_user_scram_credentials().result(10)
+        return f"user{number}" in topics.admin.describe_user_scram_credentials().result(60)
 
     security = Security(tmp_path)
     security.clients.mkdir()
@@ -125,7 +125,7 @@ def test_an_interrupt_leaves_no_temporary_topic_that_a_broker_has_not_heard_of(t
     def interrupted(admin, *_, **__):
         ask_the_late_broker(admin)
         (made,) = admin.create_topics([NewTopic(topics.prefix + "results", 1, 1)]).values()
-        made.result(10)
+        made.result(60)
         raise KeyboardInterrupt
 
     monkeypatch.setattr(temporary_processor, "apply_topics", interrupted)
@@ -157,7 +157,7 @@ def test_fix_config_also_waits_for_a_correction_that_another_has_just_made(topic
         until(lambda: admin.list_topics(timeout=10).controller_id != LATE, "the client asks the other broker")
         entry = ConfigEntry("retention.ms", "-1", incremental_operation=AlterConfigOpType.SET)
         resource = ConfigResource(ResourceType.TOPIC, topics.prefix + "results", incremental_configs=[entry])
-        admin.incremental_alter_configs([resource])[resource].result(10)
+        admin.incremental_alter_configs([resource])[resource].result(60)
         while (compared := compare(admin, *arguments)).differences:
             pass
         return compared

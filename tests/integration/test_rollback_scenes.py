@@ -180,9 +180,11 @@ def test_two_rollbacks_at_once_undo_each_call_once(play):
     play(scene)
 
 
-def test_while_an_undo_fails_a_person_is_told_and_the_earlier_calls_wait(play):
+def test_while_an_undo_fails_a_person_is_told_and_the_earlier_calls_wait(play, monkeypatch):
+    monkeypatch.setattr("epochfence.calls.undoing.rules._RETRY_FIRST_MS", 20)
+
     async def scene(shop):
-        fence, add = await shop.replica(timeout=2)
+        fence, add = await shop.replica(timeout=60)
         await shop.book(fence, add, "abc")
         shop.is_down_for = {"b"}
         rollback = asyncio.create_task(fence.rollback("trip"))

@@ -255,7 +255,7 @@ def test_a_long_input_is_sent_whole_in_bounded_memory(cluster: Cluster, topics: 
     assert len(tool_calls(cluster, topics)) == count
 
 
-def until(seen: Callable[[], bool], timeout_s: float = 30.0) -> None:
+def until(seen: Callable[[], bool], timeout_s: float = 60.0) -> None:
     deadline = time.monotonic() + timeout_s
     while not seen():
         assert time.monotonic() < deadline

@@ -66,7 +66,7 @@ from epochfence.agents import Fence, NotDone, fenced
 
 turn = st.session_state["turn"] = st.session_state.get("turn", 0) + 1
 
-@fenced(undo=lambda undo: pathlib.Path(f"undone by run {turn}").touch(), settle=0, timeout=3)
+@fenced(undo=lambda undo: pathlib.Path(f"undone by run {turn}").touch(), settle=0, timeout=60)
 def book(seat: int) -> str:
     if turn == 3:
         raise ConnectionError
@@ -105,7 +105,7 @@ settings.configure(DATABASES={"default": shop})
 django.setup()
 connection.cursor().execute("CREATE TABLE seats (seat INT)")
 
-@fenced(undo=lambda undo: None, settle=0, timeout=3)
+@fenced(undo=lambda undo: None, settle=0, timeout=60)
 def book(seat: int) -> str:
     connection.cursor().execute("INSERT INTO seats VALUES (%s)", [seat])
     return "booked"

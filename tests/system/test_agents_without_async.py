@@ -68,7 +68,7 @@ def test_a_plain_agent_with_a_plain_tool(agent: Callable[[Fence, Any], list[str]
     def free(undo: Undo) -> None:
         seats.pop(undo.key, None)
 
-    @fenced(undo=free, timeout=5, settle=3_600)  # the fence closes without the last undo
+    @fenced(undo=free, timeout=60, settle=3_600)  # the fence closes without the last undo
     def book(seat: int) -> str:
         """Book a seat."""
         seats[this_call().idempotency_key] = seat

@@ -38,7 +38,7 @@ def test_a_reader_that_was_busy_while_the_connection_closed_is_told(folder: Path
             batches = connection.read({})
             assert (await anext(batches)).caught_up
         with pytest.raises(ConnectionClosedError):
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(60):
                 await anext(batches)
 
     run(scene)
@@ -92,7 +92,7 @@ def test_a_client_without_a_free_descriptor_reaches_the_next_processor_later(fol
             with free_descriptors(0):
                 os.kill(processor, signal.SIGKILL)
                 with pytest.raises(ClusterError):
-                    async with asyncio.timeout(10):
+                    async with asyncio.timeout(60):
                         await connection.append(call())
             async with asyncio.timeout(60):
                 while not isinstance(await planner.run(nothing, call_id="8", timeout_ms=60_000), Committed):

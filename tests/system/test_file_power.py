@@ -7,7 +7,6 @@ disk may have it at a moment: with all that was synced, and of the rest nothing,
 import asyncio
 import os
 import random
-import shutil
 import signal
 import struct
 import subprocess
@@ -31,9 +30,7 @@ from tests.support.chaos.preloaded import compiled
 from tests.support.logs.file_log import address, end_processors, proof_of, run
 from tests.support.processes.verbs import environment
 
-pytestmark = pytest.mark.skipif(
-    not sys.platform.startswith("linux") or shutil.which("cc") is None, reason="needs Linux and a C compiler"
-)
+pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux")
 
 CUTS = int(os.environ.get("EPOCHFENCE_TEST_POWER_CUTS", "30"))
 SECTOR = 512

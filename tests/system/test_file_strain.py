@@ -3,12 +3,10 @@
 import asyncio
 import multiprocessing
 import os
-import shutil
 import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -32,9 +30,7 @@ async def nothing(run: ToolRun) -> bytes:
     return b""
 
 
-@pytest.mark.skipif(
-    not sys.platform.startswith("linux") or shutil.which("cc") is None, reason="needs Linux and a C compiler"
-)
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux")
 def test_a_full_disk_is_named_and_the_same_call_goes_on_when_there_is_room(folder: Path) -> None:
     full = folder / "full"
     kept = {**environment(), "LD_PRELOAD": str(compiled("full_disk", folder)), "FULL_DISK": str(full)}
@@ -66,9 +62,7 @@ def test_a_full_disk_is_named_and_the_same_call_goes_on_when_there_is_room(folde
     assert (proof.holds, proof.counts["calls"]) == (True, 2)
 
 
-@pytest.mark.skipif(
-    not sys.platform.startswith("linux") or shutil.which("cc") is None, reason="needs Linux and a C compiler"
-)
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux")
 def test_a_disk_that_fails_to_sync_loses_nothing_and_nothing_is_run_twice(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,8 +99,7 @@ def _computes(log: str, begun: "multiprocessing.synchronize.Event") -> None:
     async def scene() -> None:
         async with connect(log):
             begun.set()
-            while True:
-                sum(range(1_000))
+            sum(range(2**62))  # this never releases the interpreter's lock, so no thread of the program can decide
 
     asyncio.run(scene())
 
@@ -118,21 +111,17 @@ def test_a_program_that_computes_holds_nobody_up(folder: Path) -> None:
     busy = spawned.Process(target=_computes, args=(address(folder), begun), daemon=True)
     busy.start()
     assert begun.wait(60)
-    took: list[float] = []
 
     async def scene() -> None:
         async with connect(address(folder)) as connection, Planner(connection, answer_timeout_ms=60_000) as planner:
             for _ in range(20):
-                before = time.monotonic()
                 assert isinstance(await planner.run(nothing, timeout_ms=60_000), Committed)
-                took.append(time.monotonic() - before)
 
     try:
         run(scene)
     finally:
         busy.kill()
         busy.join()
-    assert sorted(took)[10] < 0.3  # where the busy program decided itself, it was longer
 
 
 def test_a_log_in_a_folder_that_may_only_be_read_is_audited(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -63,13 +63,14 @@ def test_a_status_has_its_kind(serve, send):
 def test_a_request_without_an_answer_is_lost(serve, send):
     assert kind_of(send, serve("cut")) is LOST
     assert kind_of(send, serve("garbage")) is LOST
-    assert kind_of(send, serve("hang"), timeout=1) is LOST
+    assert kind_of(send, serve("hang"), timeout=0.2) is LOST
 
 
 @each_client
 def test_a_failure_to_connect_is_transient(send, closed_port, full_port, monkeypatch):
     assert kind_of(send, f"http://127.0.0.1:{closed_port}") is TRANSIENT
-    assert kind_of(send, f"http://127.0.0.1:{full_port}", timeout=0.1) is (LOST if send is by_urllib else TRANSIENT)
+    timed_out = kind_of(send, f"http://127.0.0.1:{full_port}", connect_timeout=0.1)
+    assert timed_out is (LOST if send is by_urllib else TRANSIENT)
     resolve = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, *_, **__: resolve(host, 1, flags=socket.AI_NUMERICHOST))
     assert kind_of(send, f"http://localhost:{closed_port}") is TRANSIENT
@@ -122,7 +123,7 @@ def test_a_failure_to_connect_is_lost_after_a_lost_request_of_any_library(serve,
 @pytest.mark.parametrize("send", [by_httpx, by_httpx2, by_aiohttp])
 def test_a_tls_handshake_that_times_out_has_sent_nothing(serve, send):
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        assert kind_of(send, f"https://127.0.0.1:{silent.getsockname()[1]}", timeout=0.2) is TRANSIENT
+        assert kind_of(send, f"https://127.0.0.1:{silent.getsockname()[1]}", connect_timeout=0.2) is TRANSIENT
 
 
 @pytest.mark.parametrize(

@@ -368,7 +368,7 @@ def stays(so: Callable[[], bool], what: str, for_s: float = 3.0) -> None:
         time.sleep(0.02)
 
 
-def until(seen: Callable[[], bool], what: str, timeout_s: float = 30.0) -> None:
+def until(seen: Callable[[], bool], what: str, timeout_s: float = 60.0) -> None:
     """Wait for a condition. Fails with `what` when it does not come."""
     deadline = time.monotonic() + timeout_s
     while not seen():

@@ -72,34 +72,37 @@ def kind_of(function, *args, **named):
     return classify(raised_by(function, *args, **named)).kind
 
 
-def by_httpx(url, timeout=60):
-    httpx.post(url, timeout=timeout, follow_redirects=True).raise_for_status()
+def by_httpx(url, timeout=60, connect_timeout=60):
+    httpx.post(
+        url, timeout=httpx.Timeout(60, read=timeout, connect=connect_timeout), follow_redirects=True
+    ).raise_for_status()
 
 
-def by_httpx2(url, timeout=60):
+def by_httpx2(url, timeout=60, connect_timeout=60):
     import httpx2
 
     async def post():
-        async with httpx2.AsyncClient(timeout=timeout, follow_redirects=True) as client:
+        timeouts = httpx2.Timeout(60, read=timeout, connect=connect_timeout)
+        async with httpx2.AsyncClient(timeout=timeouts, follow_redirects=True) as client:
             (await client.post(url)).raise_for_status()
 
     asyncio.run(post())
 
 
-def by_requests(url, timeout=60):
-    requests.post(url, timeout=timeout).raise_for_status()
+def by_requests(url, timeout=60, connect_timeout=60):
+    requests.post(url, timeout=(connect_timeout, timeout)).raise_for_status()
 
 
-def by_urllib(url, timeout=60):
-    urllib.request.urlopen(url, b"", timeout)
+def by_urllib(url, timeout=60, connect_timeout=60):
+    urllib.request.urlopen(url, b"", min(timeout, connect_timeout))
 
 
-def by_aiohttp(url, timeout=60, method="POST"):
+def by_aiohttp(url, timeout=60, method="POST", connect_timeout=60):
     import aiohttp
 
     async def send():
         async with aiohttp.ClientSession(
-            timeout=aiohttp.ClientTimeout(sock_read=timeout, sock_connect=timeout)
+            timeout=aiohttp.ClientTimeout(sock_read=timeout, sock_connect=connect_timeout)
         ) as client:
             (await client.request(method, url)).raise_for_status()
 

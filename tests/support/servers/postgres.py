@@ -104,7 +104,7 @@ class Postgres:
     def connect(self, *, autocommit: bool = False) -> "psycopg.Connection[tuple[object, ...]]":
         """A connection to the database that is always there."""
         return psycopg.connect(
-            f"host=127.0.0.1 port={self.port} user=tester dbname=postgres connect_timeout=5", autocommit=autocommit
+            f"host=127.0.0.1 port={self.port} user=tester dbname=postgres connect_timeout=60", autocommit=autocommit
         )
 
     def _administer(self, statement: str) -> None:

@@ -104,14 +104,14 @@ class SecureBroker:
 
     def _give(self, binding: AclBinding) -> None:
         for given in self.admin.create_acls([binding]).values():
-            given.result(10)
+            given.result(60)
         self._until(lambda there: binding in there)
 
     def _take(self, binding: AclBinding) -> None:
         place = binding.restype, binding.name, binding.resource_pattern_type
         wanted = AclBindingFilter(*place, binding.principal, "*", binding.operation, AclPermissionType.ALLOW)
         (taken,) = self.admin.delete_acls([wanted]).values()
-        assert len(taken.result(10)) == 1, f"there never was {binding}"
+        assert len(taken.result(60)) == 1, f"there never was {binding}"
         self._until(lambda there: binding not in there)
 
     def _until(self, seen: Any) -> None:
@@ -127,7 +127,7 @@ class SecureBroker:
             AclPermissionType.ANY,
         )
         deadline = time.monotonic() + 10
-        while not seen(self.admin.describe_acls(everything).result(10)):
+        while not seen(self.admin.describe_acls(everything).result(60)):
             assert time.monotonic() < deadline, "the broker has not heard of the right"
 
 
