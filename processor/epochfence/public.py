@@ -8,11 +8,11 @@ PUBLIC_API = {
     "epochfence": "Fence NotDone connect fenced is_refusal this_call",
     "epochfence.agents": """
         CallIdentity Fence FenceAwayError FencedTool NotDone RepeatedCallWarning ToolChangedError Undo
-        AnswerNotStoredError Health KeyConflictWarning carry fenced is_refusal this_call
+        AnswerNotStoredError Health KeyConflictWarning SupersededError carry fenced is_refusal this_call
     """,
     "epochfence.agents.adapter": """
         CallIdentity ErrorAnswer ListedCall Missed MissedCall ModelCall current_conversation current_model_call
-        MessageKind turn_of without_notes
+        ExclusiveRun MessageKind turn_of without_notes
     """,
     "epochfence.agents.checking": "ToolCheck ToolFinding check_tools",
     "epochfence.agents.fastmcp": "FenceMiddleware",

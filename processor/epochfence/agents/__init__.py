@@ -20,13 +20,14 @@ if TYPE_CHECKING:
     from epochfence.agents.identity.changed_tools import ToolChangedError
     from epochfence.agents.scope.call_sites import carry
     from epochfence.agents.values.answers import AnswerNotStoredError
+    from epochfence.calls.exclusive_runs import SupersededError
     from epochfence.calls.monitoring.monitor import Health
 else:
     _NAMES = {
         "fence": "Fence Health",
         "identity.changed_tools": "ToolChangedError",
         "history.model_messages": "FenceAwayError KeyConflictWarning NotDone RepeatedCallWarning",
-        "scope.call_sites": "carry",
+        "scope.call_sites": "SupersededError carry",
         "decorator": "CallIdentity FencedTool Undo fenced is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
     }
@@ -42,6 +43,7 @@ __all__ = [
     "KeyConflictWarning",
     "NotDone",
     "RepeatedCallWarning",
+    "SupersededError",
     "ToolChangedError",
     "Undo",
     "carry",

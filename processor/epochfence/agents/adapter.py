@@ -10,10 +10,12 @@ from epochfence.agents.scope.call_sites import (
     current_conversation,
     current_model_call,
 )
+from epochfence.calls.exclusive_runs import ExclusiveRun
 
 __all__ = [
     "CallIdentity",
     "ErrorAnswer",
+    "ExclusiveRun",
     "ListedCall",
     "MessageKind",
     "Missed",

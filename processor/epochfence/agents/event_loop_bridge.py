@@ -10,6 +10,7 @@ from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.scope import call_sites
 from epochfence.calls import Calls
+from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.clients.connections.interface import ConnectionClosedError, Home
 from epochfence.errors import ClusterError, MisplacedError
 from epochfence.system.event_loops import running_loop, wait_for_coroutine
@@ -52,6 +53,9 @@ class CoreHandle:
             return await self.home.do(work())
         except (ClusterError, ConnectionClosedError) as error:
             raise _report_away(name, error) from error
+        except SupersededError as error:
+            call_sites.note_fatal(error)
+            raise
 
     def wait_for(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
         """Block until work in the fence's event loop has ended. Raises MisplacedError in that loop itself."""
@@ -66,13 +70,13 @@ class CoreHandle:
             return wait_for_coroutine(coroutine, self.home.loop, closed_error=ConnectionClosedError)
         except (ClusterError, ConnectionClosedError) as error:
             raise _report_away(name, error) from error
+        except SupersededError as error:
+            call_sites.note_fatal(error)
+            raise
 
 
 def _report_away(name: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
-    """Make the error for the caller, and note it for the model's calls around, because a sub-agent may hide it."""
+    """Make the error for the caller, and note it for the model's calls around."""
     away = FenceAwayError(f"{name}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}")
-    site = call_sites.current()
-    if site is not None:
-        for asked in site.asked:
-            asked.away = asked.away or away
+    call_sites.note_fatal(away)
     return away

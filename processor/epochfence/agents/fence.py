@@ -27,6 +27,7 @@ from epochfence.agents.history import missed_calls
 from epochfence.agents.history.missed_calls import IsKnown, ListedCall, Missed, knows_all
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.standing_calls import may_have_standing_calls, naming_standing_calls
+from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.identity.digests_in_thread import digests_in_thread, known_digests
 from epochfence.agents.scope import call_sites, host_warnings
 from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
@@ -300,7 +301,7 @@ class Fence(WholeRuns):
         """Undo the calls of a conversation, newest first: all, those `after` a call_id, or those after a bookmark.
 
         `after_turn` is for Edit and Regenerate: the id of the newest chat turn to keep, or None to keep no turn. An
-        unknown id raises UsageError.
+        unknown id raises UsageError. It also supersedes the conversation's exclusive run.
 
         See `undo`. Any replica finishes the rollback. A tool that asks for it is not undone itself. Raises
         UnknownConversationError.
@@ -364,9 +365,11 @@ class Fence(WholeRuns):
         """Let a framework handle a model's tool call, and return its answer. Fenced functions in it get its identity.
 
         `handler` returns an ErrorAnswer if the framework reports a failure without raising. Raises NotDone with a text
-        for the model. Raises FenceAwayError, also if a sub-agent has hidden it: then the run must stop.
+        for the model. Raises FenceAwayError and SupersededError, also if a sub-agent has hidden them: the run must end.
         """
         site = call_sites.of_model_call(self, call)
+        if site.exclusive_run is not None:
+            await self._core.do(partial(self._enter_exclusive_run, site), call.name)
         answer = None
         error = None
         try:
@@ -386,6 +389,8 @@ class Fence(WholeRuns):
     def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
         """`around` for a thread."""
         site = call_sites.of_model_call(self, call)
+        if site.exclusive_run is not None:
+            self._core.wait_for(partial(self._enter_exclusive_run, site), call.name)
         answer = None
         error = None
         try:
@@ -401,6 +406,19 @@ class Fence(WholeRuns):
                 raise
             naming = partial(naming_standing_calls, self._reader(), site, not_done)
             raise self._core.wait_for(naming, call.name) from not_done.__cause__
+
+    async def _enter_exclusive_run(self, site: call_sites.CallSite) -> None:
+        """A run that resumes after an approval calls a tool before it asks the model, so it begins here."""
+        call = site.asked[0].call
+        assert call.exclusive_run is not None
+        call.exclusive_run.raise_if_superseded()
+        if call.exclusive_run.conversation is not None:
+            return
+        conversation = site.conversation()
+        turn = None if call.turn is None else call.turn()
+        if conversation is None or turn is None or turn.run is not call.exclusive_run:
+            raise UsageError("an exclusive run needs the id of its conversation, and a turn with the same run")
+        await TurnLog(self._core.calls.log, self._agent, conversation, turn, None).begin_run()
 
     async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all) -> Missed:
         """The news that the model must get before it is asked again: lost calls, and calls that were rolled back.

@@ -44,6 +44,7 @@ from epochfence.agents.values.serialization import (
 from epochfence.agents.values.stored_errors import rebuilt_error, refusal_text, stored_error, text_for_model
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
 from epochfence.calls.call_log import read
+from epochfence.calls.exclusive_runs import RUN_ID, SupersededError
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError
 from epochfence.calls.run_state import Phase, Run
 from epochfence.calls.runtime import Started
@@ -247,6 +248,10 @@ class FencedCall:
             if request.outer is not site.outer:
                 tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
             request.note = site.note_for(tool.name, is_direct=self.is_direct)
+            if (run := site.exclusive_run) and run.has_begun_in(self._core.calls.log):
+                request.exclusive_run = run
+                if run.conversation == self._conversation:
+                    request.note = {**request.note, RUN_ID: run.id}
             if site.asked:
                 request.undo_if_cancelled = site.asked[-1].call.undo_if_cancelled and not self._outlives_its_caller
         return request
@@ -308,6 +313,8 @@ class FencedCall:
             await self._transaction.until_calls_may_start()
         if self.is_abandoned:
             raise OuterCallEndedError
+        if request.exclusive_run is not None:
+            request.exclusive_run.raise_if_superseded()
         self._started = started = calls.start(request)
         if self._transaction is not None:
             self._in_transaction = InnerCall(self.tool.name, started.task, partial(_take_back, calls, started))
@@ -656,7 +663,7 @@ class FencedCall:
         self.is_abandoned = True
         ended = None
         if self._started is not None:
-            with suppress(BusyError, KeyConflictError, OuterCallEndedError, _BeforeFailedError):
+            with suppress(BusyError, KeyConflictError, OuterCallEndedError, SupersededError, _BeforeFailedError):
                 calls = self._core.calls
                 ended = await (calls.stop_waiting if self._outlives_its_caller else calls.take_back)(self._started)
         if ended is None or isinstance(ended.outcome, Failed):

@@ -24,10 +24,12 @@ from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
 from epochfence.agents.framework_tools import Question, adk_tool_behind, unknown_tool
 from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.provider_messages import object_in
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
+from epochfence.agents.history.turns import Turn, TurnIds, is_exclusive, turn_of_messages
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.agents.tool_options import tool_of
+from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.errors import extra
 
 with extra("google-adk"):
@@ -43,12 +45,16 @@ with extra("google-adk"):
 
 _ABORTED = "INVOCATION_ABORTED"
 """With such an event ADK answers the calls of a cancelled run. It says nothing about their effects."""
+_CONFIRMATION = "adk_request_confirmation"
 _IS_NOTE = "epochfence_note"
 """The key in an event's metadata which says that the event has a note."""
 _IS_FOR_OTHERS = "epochfence_for_other_agents"
 """The key in an event's metadata which says that the event tells a restored call to the other agents."""
 _SUCCESSES = "epochfence_successes"
 """The key in an event's metadata for the call_ids of the successes that it answers in place."""
+_RUN = "epochfence_run"
+"""The key for the ExclusiveRun in the metadata that all copies of an invocation's context share."""
+_HOOKS_THAT_CHECK = ("run_before_agent_callback", "run_before_model_callback", "run_after_run_callback")
 _NOTE_KEY = "note_from_the_program"
 _SIGNATURE = b"skip_thought_signature_validator"
 """Gemini signs its calls, and takes this documented signature for a call that it has not made."""
@@ -59,13 +65,25 @@ class FencePlugin(BasePlugin):
 
     Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
-    A run declares its turn with both `turn` and `after` in `RunConfig.custom_metadata`.
+    A run declares its turn with both `turn` and `after` in `RunConfig.custom_metadata`, and may add `exclusive`.
     """
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__("epochfence")
         self._fence = fence
         self._restore = restoring.checked(restore)
+
+    async def before_run_callback(self, *, invocation_context: Any) -> None:
+        """Prepare an exclusive run. ADK wraps each error of a plugin in a RuntimeError, so its hooks are wrapped."""
+        config = invocation_context.run_config
+        if not is_exclusive(config and config.custom_metadata):
+            return
+        invocation_context._private_metadata[_RUN] = ExclusiveRun()
+        manager = invocation_context.plugin_manager
+        for name in _HOOKS_THAT_CHECK:
+            hook = getattr(manager, name)
+            if getattr(hook, "func", None) is not _unwrap_superseded:
+                setattr(manager, name, partial(_unwrap_superseded, hook))
 
     async def before_tool_callback(self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context) -> None:
         """No hook encloses a tool, and an answer from this one would skip the agent's own. So the tool is wrapped."""
@@ -216,6 +234,22 @@ def conversation_of(session: Session) -> str:
     )
 
 
+async def _unwrap_superseded(hook: Callable[..., Awaitable[Any]], **arguments: Any) -> Any:
+    try:
+        return await hook(**arguments)
+    except RuntimeError as error:
+        if isinstance(error.__cause__, SupersededError):
+            raise error.__cause__ from None
+        raise
+
+
+def _find_exclusive_run(context: Any) -> ExclusiveRun | None:
+    """`context` is that of a callback or of the run."""
+    invocation = context.get_invocation_context() if isinstance(context, Context) else context
+    run: ExclusiveRun | None = getattr(invocation, "_private_metadata", {}).get(_RUN)
+    return run
+
+
 async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], tool_context: Context) -> Any:
     fence: Fence | None = vars(tool_context).get("_fence")
     handler = partial(run, args=args, tool_context=tool_context)
@@ -231,6 +265,7 @@ async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], t
         tool=fence.tool_of(tool),
         asks=(Question,),
         turn=lambda: _turn_of(_in_force(tool_context.session.events), tool_context),
+        exclusive_run=_find_exclusive_run(tool_context),
     )
     try:
         return await fence.around(call, handler)
@@ -286,14 +321,33 @@ def _history_of(
         answers_to=lambda tool_call_id: [one.response for one in _answers_in(events[mark:]) if one.id == tool_call_id],
         inserts_earlier_calls=True,
         begins_run=True,  # only a new run adds a message of the user
+        bypassed=_find_denied_calls(events, events[mark:]),
     )
+
+
+def _find_denied_calls(events: Sequence[Event], newest: Sequence[Event]) -> set[str]:
+    """The ids of the calls whose confirmation the user has refused in the `newest` events."""
+    refused = {one.id for one in _answers_in(newest) if one.name == _CONFIRMATION and not _is_confirmed(one)}
+    if not refused:
+        return set()
+    questions = [call for event in events for call in event.get_function_calls() if call.id in refused]
+    return {(question.args or {}).get("originalFunctionCall", {}).get("id") for question in questions}
+
+
+def _is_confirmed(decision: FunctionResponse) -> bool:
+    """ADK's web client sends its decision as a JSON text."""
+    fields = decision.response or {}
+    if isinstance(fields.get("response"), str):
+        fields = object_in(fields["response"]) or {}
+    return bool(fields.get("confirmed"))
 
 
 def _turn_of(events: Sequence[Event], context: Any) -> Turn | None:
     """`context` is that of a callback or of the run, or None."""
     ids = None
     if context is not None:
-        ids = TurnIds.of_run(context.run_config and context.run_config.custom_metadata, context.invocation_id)
+        options = context.run_config and context.run_config.custom_metadata
+        ids = TurnIds.of_run(options, context.invocation_id, _find_exclusive_run(context))
     messages = [Message(_kind_of(event), event.content.parts or []) for event in events if event.content]
     return turn_of_messages(messages, _CONTENT, ids)
 

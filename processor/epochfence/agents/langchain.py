@@ -43,6 +43,7 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.history import langchain_messages, recorded_answer
 from epochfence.agents.history.langchain_messages import (
     ANSWERED,
+    NO_FENCED_CALL,
     ModelNodeRun,
     history_of,
     messages_of,
@@ -55,6 +56,7 @@ from epochfence.agents.history.turns import TurnIds
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope import call_sites
 from epochfence.agents.tool_options import FencedTool
+from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
 
@@ -87,6 +89,10 @@ class RunEndsError(FenceAwayError, GraphBubbleUp):
     pass."""
 
 
+class _RunSupersededError(SupersededError, GraphBubbleUp):
+    """SupersededError as such a signal."""
+
+
 class _BookmarkState(AgentState[Any]):
     epochfence_bookmark: NotRequired[Annotated[str | None, PrivateStateAttr]]
 
@@ -96,7 +102,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
-    A run declares its turn with both `turn` and `after` in `config["configurable"]`.
+    A run declares its turn with both `turn` and `after` in `config["configurable"]`, and may add `exclusive`.
     """
 
     state_schema = _BookmarkState
@@ -130,7 +136,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             answer = _refusal(request, error)
         if _ends_the_turn(request):
             history = history_of(request.state, request.runtime.config)
-            await restoring.end_turn(self._fence, history, history.bookmark)
+            with _ending_the_run():
+                await restoring.end_turn(self._fence, history, history.bookmark)
         return _marked(answer)
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
@@ -153,7 +160,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             answer = _refusal(request, error)
         if _ends_the_turn(request):
             history = history_of(request.state, request.runtime.config)
-            restoring.end_turn_blocking(self._fence, history, history.bookmark)
+            with _ending_the_run():
+                restoring.end_turn_blocking(self._fence, history, history.bookmark)
         return _marked(answer)
 
     async def arun_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
@@ -186,6 +194,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             asks=(GraphBubbleUp,),
             rebuild=tuple if _has_artifact(request.tool) else None,
             turn=partial(langchain_messages.turn_in, request.state, request.runtime.config),
+            exclusive_run=langchain_messages.find_exclusive_run(request.runtime.config),
         )
 
     # ---- the model ------------------------------------------------------------------------------------------------
@@ -209,7 +218,10 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 raise
             response = await handler(request.override(messages=ours.completed(request.messages)))
         if _is_final(response.result):
-            await restoring.end_turn(self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result))
+            with _ending_the_run():
+                await restoring.end_turn(
+                    self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result)
+                )
         return _extended(response, ours, request.state)
 
     def wrap_model_call(
@@ -231,9 +243,10 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 raise
             response = handler(request.override(messages=ours.completed(request.messages)))
         if _is_final(response.result):
-            restoring.end_turn_blocking(
-                self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result)
-            )
+            with _ending_the_run():
+                restoring.end_turn_blocking(
+                    self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result)
+                )
         return _extended(response, ours, request.state)
 
     def model_node(
@@ -260,7 +273,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 return {"messages": [carrier]}
             reply = await model.ainvoke(ours.completed(messages_of(state)), config)
             if _is_final([reply]):
-                await restoring.end_turn(self._fence, ours.history, ours.found.bookmark, reply=_final_text([reply]))
+                with _ending_the_run():
+                    await restoring.end_turn(self._fence, ours.history, ours.found.bookmark, reply=_final_text([reply]))
             return update(ours, reply)
 
         def ask_blocking(state: Any, config: RunnableConfig) -> dict[str, Any]:
@@ -273,7 +287,10 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 return {"messages": [carrier]}
             reply = model.invoke(ours.completed(messages_of(state)), config)
             if _is_final([reply]):
-                restoring.end_turn_blocking(self._fence, ours.history, ours.found.bookmark, reply=_final_text([reply]))
+                with _ending_the_run():
+                    restoring.end_turn_blocking(
+                        self._fence, ours.history, ours.found.bookmark, reply=_final_text([reply])
+                    )
             return update(ours, reply)
 
         return _ModelNode(ask_blocking, ask, name="model")
@@ -353,6 +370,8 @@ def _ending_the_run() -> Iterator[None]:
         yield
     except FenceAwayError as error:
         raise RunEndsError(str(error)) from error
+    except SupersededError as error:
+        raise _RunSupersededError(str(error)) from error
 
 
 # ---- a tool's call and its answer ------------------------------------------------------------------------------------
@@ -441,15 +460,28 @@ def _has_artifact(tool: object) -> bool:
 
 
 def _judged(answer: ToolOutput) -> ToolOutput | ErrorAnswer:
+    site = call_sites.current()
+    if site is not None and not site.asked[-1].requests:
+        for message in _list_tool_messages(answer):
+            message.response_metadata[NO_FENCED_CALL] = True
     if isinstance(answer, ToolMessage) and answer.status == "error":
         return ErrorAnswer(answer)
     return answer
 
 
 def _marked(answer: ToolOutput) -> ToolOutput:
-    if isinstance(answer, ToolMessage):
-        answer.response_metadata[ANSWERED] = True
+    for message in _list_tool_messages(answer):
+        message.response_metadata[ANSWERED] = True
     return answer
+
+
+def _list_tool_messages(answer: ToolOutput) -> list[ToolMessage]:
+    messages: Any = answer
+    if isinstance(answer, Command) and isinstance(answer.update, Mapping):
+        messages = answer.update.get("messages")
+    if not isinstance(messages, list):
+        messages = [messages]
+    return [message for message in messages if isinstance(message, ToolMessage)]
 
 
 def _refusal(request: ToolCallRequest, error: NotDone) -> ToolMessage:

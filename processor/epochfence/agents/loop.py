@@ -25,7 +25,7 @@ from epochfence.agents.history.provider_messages import (
     text_of,
 )
 from epochfence.agents.history.rules import AskedCall, Message, MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
+from epochfence.agents.history.turns import Turn, TurnIds, create_run, turn_of_messages
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.values.answers import NOT_STORED, stored_answer
 from epochfence.agents.values.model_arguments import InvalidArgumentsError, validated
@@ -72,6 +72,7 @@ class ToolLoop:
     - `tools`: the model's functions, fenced or not. A mapping gives them other names.
     - `turn`: the id of the user's message. An equal id is a retry.
     - `after`: the `turn` of the newest turn that the application has stored, or None.
+    - `exclusive`: a newer exclusive loop, or a rollback after a turn, ends this loop with SupersededError.
     - `api`: the format of the messages.
     - `render`: gets a tool's name and its answer, also a restored one, and returns a text or a list of content blocks.
     - `restore`: "notes" adds lost calls as a text, and "nothing" leaves the messages as they are.
@@ -106,6 +107,7 @@ class ToolLoop:
         restore: Restore = "calls",
         turn: TurnId | None = None,
         after: TurnId | None = None,
+        exclusive: bool = False,
         validate: bool | None = None,
     ) -> None:
         must_be(str, conversation=conversation)
@@ -122,7 +124,8 @@ class ToolLoop:
         self._format = _FORMATS[api]
         self._render = render
         self._restore = restoring.checked(restore)
-        self._ids = TurnIds.declared(turn, after)
+        self._run = create_run(exclusive=exclusive)
+        self._ids = TurnIds.declared(turn, after, self._run)
         self._validate = validate
         self._reply: _Reply | None = None
         self._open_calls: list[str] = []
@@ -174,6 +177,7 @@ class ToolLoop:
             messages=messages,
             answers_to=None if self._has_asked else partial(_answers_to, messages),
             begins_run=not self._has_asked,
+            bypassed=rules.find_unread_answers(messages) - called.keys(),
         )
 
     def _has_answer(self, messages: list[Message[Any]], call: MissedCall) -> bool:
@@ -231,7 +235,7 @@ class ToolLoop:
         """Run a tool call of the model, and return the text that answers it, or the content blocks of `render`.
 
         A plain function runs in a thread. Equal ids and arguments at the same place of a turn are the same call, in
-        every process. Raises FenceAwayError, and the errors of a tool that is not fenced.
+        every process. Raises FenceAwayError, SupersededError, and the errors of a tool that is not fenced.
         """
         with self._answering(tool_call_id, name):
             try:
@@ -287,6 +291,7 @@ class ToolLoop:
             tool=self._fence.tool_of(function),
             turn=lambda: reply.turn,
             was_unconverted=any(values[key] is not given[key] for key in given),
+            exclusive_run=self._run,
         )
         return call, partial(function, **values)
 
@@ -317,9 +322,9 @@ class ToolLoop:
     # ---- after the final reply --------------------------------------------------------------------------------------
 
     async def end_turn(self) -> None:
-        """Record that the model has received the turn's calls. Store its reply first.
+        """Record that the model has received the turn's calls. Without turn ids, store its reply first.
 
-        A turn that was stopped during a call has not ended, so this does nothing then.
+        A turn that was stopped during a call has not ended, so this does nothing then. Raises SupersededError.
         """
         await restoring.end_turn(self._fence, self._ended(), self._bookmark)
 
@@ -337,13 +342,13 @@ class ToolLoop:
 
         Raises UsageError, and undoes nothing, if the log does not show that place.
         """
-        if self._ids is not None and self._ids.after is not None:
+        if self._ids is not None and (self._ids.after is not None or self._run is not None):
             return await self._fence.rollback(self._conversation, after_turn=self._ids.after)
         return await restoring.rollback_to(self._fence, self._history(is_earlier=True))
 
     def rewind_blocking(self) -> TakenBack:
         """`rewind` for a program without an event loop."""
-        if self._ids is not None and self._ids.after is not None:
+        if self._ids is not None and (self._ids.after is not None or self._run is not None):
             return self._fence.rollback_blocking(self._conversation, after_turn=self._ids.after)
         return restoring.rollback_to_blocking(self._fence, self._history(is_earlier=True))
 

@@ -27,24 +27,26 @@ import copy
 import hashlib
 import json
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from inspect import isawaitable
 from typing import Any
 from weakref import WeakKeyDictionary, finalize
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter import CallIdentity, ModelCall
+from epochfence.agents.adapter import CallIdentity, ModelCall, current_model_call
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import invoker_of
 from epochfence.agents.history import openai_agents_items
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.provider_messages import object_in
-from epochfence.agents.history.turns import Turn, TurnIds
+from epochfence.agents.history.turns import Turn, TurnIds, create_run
 from epochfence.agents.restoring import History, Restore
 from epochfence.agents.tool_options import FencedTool, tool_of
+from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.calls.rollback import TakenBack
 from epochfence.calls.turn_order import TurnId
 from epochfence.errors import UsageError, extra, must_be
@@ -77,6 +79,20 @@ _PassesThroughTools: Any = getattr(exceptions, "_HandoffGuardrailConfigError", e
 class RunEndsError(FenceAwayError, _PassesThroughTools):
     """FenceAwayError as a UserError of the framework. A sub-agent's tool turns any other error into a text for the
     outer model."""
+
+
+class _RunSupersededError(SupersededError, _PassesThroughTools):
+    """SupersededError as such an error."""
+
+
+@contextmanager
+def _ending_the_run() -> Iterator[None]:
+    try:
+        yield
+    except FenceAwayError as error:
+        raise RunEndsError(str(error)) from error
+    except SupersededError as error:
+        raise _RunSupersededError(str(error)) from error
 
 
 # ---- tools ----------------------------------------------------------------------------------------------------------
@@ -132,7 +148,9 @@ def _enclose(
         given = object_in(arguments)
         if given is None and tool is not None:
             return f"{made.name} was not done, and had no effect: its arguments are not a JSON object"
-        if tool is not None and _filter_of(context) is None:
+        if restores := _filter_of(context):
+            restores.invoked.add(context.tool_call_id)
+        elif tool is not None:
             _warn_that_nothing_is_restored()
         identity = cache(partial(_identity_of, context, scope))  # a sub-agent's requests change the run's count
         turn = _turn_of(context)
@@ -144,13 +162,13 @@ def _enclose(
             tool=tool,
             undo_if_cancelled=True,
             turn=lambda: turn,
+            exclusive_run=_find_exclusive_run(context),
         )
         try:
-            return await fence.around(call, lambda: invoke(context, arguments))
+            with _ending_the_run():
+                return await fence.around(call, lambda: invoke(context, arguments))
         except NotDone as error:
             return str(error)
-        except FenceAwayError as error:
-            raise RunEndsError(str(error)) from error
         except exceptions.ModelBehaviorError as error:
             if tool is None:
                 raise
@@ -172,6 +190,11 @@ def _warn_that_nothing_is_restored() -> None:
 def _ids_of(context: ToolContext[Any]) -> TurnIds | None:
     restores = _filter_of(context)
     return None if restores is None else restores.ids
+
+
+def _find_exclusive_run(context: ToolContext[Any]) -> ExclusiveRun | None:
+    ids = _ids_of(context)
+    return None if ids is None else ids.run
 
 
 def _turn_of(context: ToolContext[Any]) -> Turn | None:
@@ -239,6 +262,7 @@ def fenced_run(
     restore: Restore = "calls",
     turn: TurnId | None = None,
     after: TurnId | None = None,
+    exclusive: bool = False,
     **options: Any,
 ) -> RunConfig:
     """A RunConfig that names the conversation. It takes the options of RunConfig.
@@ -249,6 +273,8 @@ def fenced_run(
       if the run reads only its newest items. Without a session, the additions are stored in the log.
     - `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
     - `turn`, `after`: the id of the user's message, and the `turn` of the newest turn that the application has stored.
+    - `exclusive`: a newer exclusive run, or a rollback after a turn, ends this run with SupersededError. The RunConfig
+      stands for the run, so make a new one for each.
     """
     must_be(str, conversation=conversation)
     if not conversation:
@@ -256,9 +282,8 @@ def fenced_run(
     if options.setdefault("group_id", conversation) != conversation:
         raise UsageError("the conversation is the run's group_id: leave group_id out")
     then = options.pop("call_model_input_filter", None)
-    restores = _RestoringFilter(
-        fence, conversation, session, restoring.checked(restore), TurnIds.declared(turn, after), then
-    )
+    ids = TurnIds.declared(turn, after, create_run(exclusive=exclusive))
+    restores = _RestoringFilter(fence, conversation, session, restoring.checked(restore), ids, then)
     return RunConfig(call_model_input_filter=restores, **options)
 
 
@@ -281,11 +306,13 @@ class _RestoringFilter:
     restore: Restore
     ids: TurnIds | None
     then: Callable[[CallModelData[Any]], Any] | None
+    invoked: set[str] = field(default_factory=set, compare=False)
+    """The tool_call_ids whose tools were called since the last request. A rejected call is not among them."""
 
     async def __call__(self, data: CallModelData[Any]) -> ModelInputData:
         for tool in data.agent.tools:
             if isinstance(tool, FunctionTool) and not hasattr(tool, _ENCLOSED):
-                _enclose_if_needed(tool)
+                _enclose_if_needed(tool, is_exclusive=self.ids is not None and self.ids.run is not None)
         model_data = replace(data.model_data, input=await self._restored(data))
         if self.then is None:
             return model_data
@@ -296,16 +323,17 @@ class _RestoringFilter:
 
     async def _restored(self, data: CallModelData[Any]) -> list[Any]:
         restorer = openai_agents_items.RequestRestorer(self.fence, self.conversation, self.session, data, self.ids)
-        try:
+        with _ending_the_run():
             if self.restore == "nothing":
                 _REQUEST.set(None)
                 await restoring.restored(self.fence, History(self.conversation, turn=restorer.turn), "nothing")
                 return data.model_data.input
             _REQUEST.set(restorer)
             _watch_final_output(data.agent)
-            return await restorer.request(self.restore)
-        except FenceAwayError as error:
-            raise RunEndsError(str(error)) from error
+            items = await restorer.request(self.restore, self.invoked)
+        if current_model_call() is None:
+            self.invoked.difference_update(item.get("call_id") for item in items)
+        return items
 
 
 def _watch_final_output(agent: Agent[Any]) -> None:
@@ -320,14 +348,25 @@ async def _end_turn(own_hook: Callable[..., Awaitable[None]], context: Any, agen
     await own_hook(context, agent, output)
     request = _REQUEST.get()
     if request is not None:
-        await request.end_turn(output if isinstance(output, str) else "")
+        with _ending_the_run():
+            await request.end_turn(output if isinstance(output, str) else "")
 
 
-def _enclose_if_needed(tool: FunctionTool) -> None:
-    """A tool under `fenced` needs its identity. A sub-agent inherits the filter, and needs a history of its own."""
+def _enclose_if_needed(tool: FunctionTool, *, is_exclusive: bool) -> None:
+    """A tool under `fenced` needs its identity. A sub-agent inherits the filter, and needs a history of its own.
+
+    Any other tool may start a sub-agent itself, which an exclusive run must cover.
+    """
     fenced = tool_of(tool)
     if fenced is not None or tool._is_agent_tool:
-        _enclose(tool, lambda context: getattr(_filter_of(context), "fence", None), fenced, None)
+        _enclose(tool, _find_fence, fenced, None)
+    elif is_exclusive:
+        _enclose(tool, lambda context: _find_fence(context) if _find_exclusive_run(context) else None, None, None)
+
+
+def _find_fence(context: ToolContext[Any]) -> Fence | None:
+    restores = _filter_of(context)
+    return None if restores is None else restores.fence
 
 
 def _filter_of(context: ToolContext[Any]) -> _RestoringFilter | None:

@@ -23,6 +23,7 @@ Example:
 import hashlib
 import json
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeGuard
@@ -37,9 +38,10 @@ from epochfence.agents.history import recorded_answer
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
+from epochfence.agents.history.turns import Turn, TurnIds, is_exclusive, turn_of_messages
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.agents.tool_options import FencedTool, tool_of
+from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
 
@@ -95,8 +97,10 @@ class FenceCapability(AbstractCapability[Any]):
 
     Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
     `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
-    A run declares its turn with both `turn` and `after` in its `metadata`.
+    A run declares its turn with both `turn` and `after` in its `metadata`, and may add `exclusive`.
     """
+
+    _run: ExclusiveRun | None = None
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         self._fence = fence
@@ -105,6 +109,17 @@ class FenceCapability(AbstractCapability[Any]):
     def get_ordering(self) -> CapabilityOrdering:
         """The fence is innermost, so that retries happen outside of it."""
         return CapabilityOrdering(position="innermost")
+
+    async def for_run(self, ctx: RunContext[Any]) -> AbstractCapability[Any]:
+        """An exclusive run gets a copy that has its state."""
+        if not is_exclusive(ctx.metadata):
+            return self
+        own = copy(self)
+        own._run = ExclusiveRun()
+        return own
+
+    def _read_ids(self, ctx: RunContext[Any]) -> TurnIds | None:
+        return TurnIds.of_run(ctx.metadata, ctx.run_id, self._run)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
         """Let the user write again after a crash in a fenced tool.
@@ -146,7 +161,8 @@ class FenceCapability(AbstractCapability[Any]):
             rebuild=_as_returned,
             earlier=(lambda: map(_of_renamed, earlier())) if is_renamed else earlier,
             conversation=lambda: ctx.conversation_id,
-            turn=lambda: _turn_of(ctx.messages, _ids_of(ctx)),
+            turn=lambda: _turn_of(ctx.messages, self._read_ids(ctx)),
+            exclusive_run=self._run,
         )
         try:
             return await self._fence.around(asked, lambda: handler(args))
@@ -165,7 +181,7 @@ class FenceCapability(AbstractCapability[Any]):
         _put_back_answers(ctx.messages, request_context)
         _put_back_notes(ctx.messages, request_context)
         tools = {tool.name for tool in request_context.model_request_parameters.function_tools}
-        history = _history_of(ctx.conversation_id, ctx.messages, tools, _ids_of(ctx))
+        history = _history_of(ctx.conversation_id, ctx.messages, tools, self._read_ids(ctx))
         if ctx.messages[_newest_response(ctx.messages)].run_id != ctx.run_id:  # the run has answered no call yet
             history = replace(history, answers_to=partial(_answers_to, ctx.messages), begins_run=True)
         found = await restoring.restored(self._fence, history, self._restore)
@@ -386,11 +402,8 @@ def _history_of(
         successes=successes,
         turn=_turn_of(messages, ids),
         inserts_earlier_calls=ends_with_prompt,
+        bypassed={part.tool_call_id for part in parts if isinstance(part, ToolReturnPart) and part.outcome == "denied"},
     )
-
-
-def _ids_of(ctx: RunContext[Any]) -> TurnIds | None:
-    return TurnIds.of_run(ctx.metadata, ctx.run_id)
 
 
 def _turn_of(messages: Sequence[ModelMessage], ids: TurnIds | None) -> Turn | None:

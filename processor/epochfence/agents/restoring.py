@@ -66,6 +66,7 @@ class History:
     - `has_all_calls`: for a rewind, whether the framework has stored each message itself, from the beginning.
     - `answers_to`: the contents of the answers to a tool_call_id, unless they are known to have come from the fence.
     - `begins_run`: whether the run has not asked the model yet. Only then can a user's message be a resent one.
+    - `bypassed`: the tool_call_ids of new answers that may not have come from their tools, such as a user's denial.
     """
 
     conversation: str | None
@@ -84,6 +85,7 @@ class History:
     has_all_calls: bool = False
     answers_to: AnswersTo | None = None
     begins_run: bool = False
+    bypassed: Collection[str] = ()
 
 
 @dataclass(frozen=True)
@@ -146,7 +148,7 @@ def checked(restore: Restore) -> Restore:
 
 
 async def restored(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
-    """The additions that the history needs before the model is asked. Raises FenceAwayError."""
+    """The additions that the history needs before the model is asked. Raises FenceAwayError and SupersededError."""
     if reading := _reading(fence, history, restore):
         return _additions(await fence._core.do(reading, _SUBJECT), history, restore)
     return Restored(history.bookmark)
@@ -175,6 +177,7 @@ def _reading(fence: Fence, history: History, restore: Restore) -> Callable[[], A
         answers_to=history.answers_to,
         stopped=fence._core.steps.stopped,
         begins_run=history.begins_run,
+        bypassed=history.bypassed,
     )
 
 
@@ -182,7 +185,12 @@ def _beginning(fence: Fence, history: History) -> Callable[[], Any] | None:
     """A rollback needs the declared turns, even if nothing is restored."""
     turn = history.turn
     turns = _turn_log(fence, history, history.bookmark)
-    if turns is None or turn is None or not (turn.is_declared and turn.is_unanswered):
+    if turns is None or turn is None or not turn.is_declared:
+        return None
+    if turn.run is not None:
+        turn.run.raise_if_superseded()
+    must_begin_run = turn.run is not None and turn.run.conversation is None
+    if not turn.is_unanswered and not must_begin_run:
         return None
 
     async def begin() -> Missed:
@@ -197,6 +205,7 @@ async def end_turn(fence: Fence, history: History, bookmark: str | None, *, repl
 
     `reply`: its text, if `history` does not have it yet. It shows later whether the application has stored the turn.
     The reply is not lost if the log does not answer. A later history then gets the turn's calls again.
+    Raises SupersededError, and records nothing, if the reply is that of a superseded run.
     """
     if turns := _turn_log(fence, history, bookmark):
         with suppress(FenceAwayError):

@@ -30,6 +30,7 @@ from epochfence.calls.call_log import (
     is_over,
     ref_of,
 )
+from epochfence.calls.exclusive_runs import OPENING_WAIT_S, RUN_ID, ExclusiveRun, read_valid_entries
 from epochfence.calls.finishing.tries_ledger import stored_ending
 from epochfence.calls.identity import Identity
 from epochfence.calls.repetition_rules import is_final
@@ -69,6 +70,7 @@ IS_AWAITED = "is_awaited"
 
 _CLOCKS_DIFFER_MS = 60_000
 _OPENS_WITHIN_MS = 60_000
+_ASK_AGAIN_S = 30
 _IN_DOUBT = (None, Ending.KEPT)
 """The endings with which a fenced finishing call is still under way."""
 
@@ -130,32 +132,39 @@ async def unseen(
     within: Container[str],
     wait_timeout_ms: int,
     head: LedgerHead | None = None,
+    reader: ExclusiveRun | None = None,
 ) -> Unseen:
     """The news after a bookmark. `is_lost` gets the entry of each request. `within`: the calls around the reader.
 
     This waits for a lost call that is open or under way, and for an open transaction around a lost call.
-    `head`: the conversation's, if the caller has just read it.
+    `head`: the conversation's, if the caller has just read it. `reader`: the caller's run, if it is exclusive.
     """
     head = head or await calls.ledger(ledgers.conversation(conversation)).head()
     if head is None or head.incarnation is None:
         return Unseen(bookmark)
     old = Bookmark.of(bookmark, head)
-    entries = await unseen_entries(calls, agent, conversation, head, bookmark)
+    entries = await unseen_entries(calls, agent, conversation, head, bookmark, reader)
     until_s = asyncio.get_running_loop().time() + wait_timeout_ms / 1000
-    reading = _ConversationReading(calls, conversation, head, old, within, until_s)
+    reading = _ConversationReading(calls, conversation, head, old, within, until_s, reader)
     return await reading.read(entries, agent, is_lost)
 
 
 async def unseen_entries(
-    calls: CallLog, agent: str, conversation: str, head: LedgerHead, bookmark: str | None
+    calls: CallLog,
+    agent: str,
+    conversation: str,
+    head: LedgerHead,
+    bookmark: str | None,
+    reader: ExclusiveRun | None = None,
 ) -> list[Numbered[ConversationEntry]]:
     """An agent's entries after a bookmark, and the earlier ones whose calls still owe their ends."""
     old = Bookmark.of(bookmark, head)
     pending = {*old.untold, *old.without_end}
     first_number = min([old.seen + 1, *pending])
+    ledger = calls.ledger(ledgers.conversation(conversation))
     return [
         numbered
-        for numbered in await calls.ledger(ledgers.conversation(conversation)).entries(head, max(first_number - 1, 0))
+        for numbered in await read_valid_entries(ledger, head, max(first_number - 1, 0), agent, reader)
         if numbered.entry.agent == agent and (numbered.number > old.seen or numbered.number in pending)
     ]
 
@@ -164,7 +173,14 @@ class _ConversationReading:
     """One reading of a conversation. `old` is the history's bookmark, and `until_s` ends the waits for open calls."""
 
     def __init__(
-        self, calls: CallLog, conversation: str, head: LedgerHead, old: Bookmark, within: Container[str], until_s: float
+        self,
+        calls: CallLog,
+        conversation: str,
+        head: LedgerHead,
+        old: Bookmark,
+        within: Container[str],
+        until_s: float,
+        reader: ExclusiveRun | None,
     ) -> None:
         self._calls = calls
         self._conversation = conversation
@@ -172,6 +188,7 @@ class _ConversationReading:
         self._old = old
         self._within = within
         self._until_s = until_s
+        self._reader = reader
         self._new = Bookmark(head.count)
         self._unseen = Unseen(None)
         self._undos_of_lost: dict[str, Opened | None] = {}
@@ -271,6 +288,8 @@ class _ConversationReading:
         calls = self._calls
         call_id = request.entry.call_id
         self._undos_of_lost[call_id] = None
+        if self._reader is not None and request.entry.note.get(RUN_ID) not in (None, self._reader.id):
+            await self._wait_for_superseded_call(request)
         outer = await _unfinished_outer(calls, request.entry.outer, self._within, self._until_s)
         if isinstance(outer, Permit):  # a call around it is still open
             self._new.untold.append(request.number)
@@ -287,6 +306,27 @@ class _ConversationReading:
             return
         self._undos_of_lost[call_id] = lost.undo
         self._unseen.add_lost(lost, outer)
+
+    async def _wait_for_superseded_call(self, request: Numbered[CallRequested]) -> None:
+        """Wait until an older run's call has opened and ended. A model that is asked earlier would make it again.
+
+        Only the call's own deadline limits this. Each round asks the log anew, and so notices an outage.
+        """
+        calls = self._calls
+        entry = request.entry
+        now_s = asyncio.get_running_loop().time
+        age_s = (self._head.now_ms - request.at_ms) / 1000
+        state = None
+        async with aclosing(calls.states(entry.call_id, now_s() + OPENING_WAIT_S - age_s)) as states:
+            async for state in states:
+                if state is not None:
+                    break
+        while True:
+            until_s = now_s() + _ASK_AGAIN_S
+            state = await _ended(calls, entry.call_id, until_s)
+            outer = await _unfinished_outer(calls, entry.outer, self._within, until_s)
+            if not isinstance(state, Permit) and not isinstance(outer, Permit):
+                return
 
     async def _state_after_doubt(self, given_up: Compensating | Compensated | Escalated) -> Standing | None:
         """The state of a given-up call, with its reason. A finishing call is waited for, and may be UnderWay."""

@@ -2,7 +2,7 @@
 
 1. Its entries in its conversation and in its outer call. They travel with the ToolCall. A rollback and the undo of the
    outer call find the call by them. During an upgrade, a finishing call also bars the older replicas.
-   A keyed call records that its key is used.
+   A keyed call records that its key is used. The call of a superseded run is refused.
 2. Its claims on its resources.
 3. The old state, in its `start` ledger.
 
@@ -17,6 +17,7 @@ from typing import Any
 from epochfence.calls import used_keys
 from epochfence.calls.call_log import TRANSACTION, kind_of
 from epochfence.calls.earlier_call_wait import EarlierCallWait
+from epochfence.calls.exclusive_runs import OPENING_WAIT_S, SupersededError
 from epochfence.calls.finishing.duplicate_calls import target_digest
 from epochfence.calls.identity import Identity, newest_run
 from epochfence.calls.open_calls import target_of
@@ -53,6 +54,7 @@ class Prerequisites:
         self._replaces: str | None = None
         self._entries: asyncio.Task[bool] | None = None
         self._has_sent_entries = False
+        self._entry_sent_s = 0.0
         self._waits_since: int | None = None
         """The number of the conversation's entry which says that this request waits."""
         self.equal_call: str | None = None
@@ -86,6 +88,7 @@ class Prerequisites:
         waits = CallWaits(self._tool.name, self._services.agent)
         head = await conversation.append(waits, keep_ms=self._tool.quiet_ms)
         self._waits_since = None if head is None else head.count
+        await self._check_exclusive_run(head)
 
     async def look_for_equal_call(self, call_id: str) -> None:
         """Set `equal_call` before the call opens. A request that follows an equal call waits for no resource."""
@@ -133,7 +136,7 @@ class Prerequisites:
             self._entries = self._services.spawn(self._write_entries(call_id))
         try:
             return await self._entries
-        except OuterCallEndedError:
+        except (OuterCallEndedError, SupersededError):
             return False
 
     async def refusal_of_opener(self, call_id: str) -> NoEffect | None:
@@ -182,16 +185,23 @@ class Prerequisites:
         """Append the call to its conversation's ledger, so that a rollback and a history find it.
 
         Raises OuterCallEndedError if this agent has begun a rollback of the conversation while the call waited.
+        Raises SupersededError.
         """
         conversation = self._calls.ledger(ledgers.conversation(name))
         requested = self._requested(call_id)
+        self._entry_sent_s = asyncio.get_running_loop().time()
         head = await conversation.append(requested, keep_ms=self._tool.quiet_ms)
+        await self._check_exclusive_run(head)
         if self._waits_since is not None:
             for later in await conversation.entries(head, self._waits_since):
                 if isinstance(later.entry, RollbackBegun) and later.entry.agent == self._services.agent:
                     raise OuterCallEndedError("its conversation was rolled back while it waited")
         if requested.target is not None and self.equal_call is None:
             await self._find_equal_call(requested, head)
+
+    async def _check_exclusive_run(self, head: LedgerHead | None) -> None:
+        if self._request.exclusive_run is not None:
+            await self._request.exclusive_run.check(head)
 
     def _requested(self, call_id: str) -> CallRequested:
         """The entry for this call in its conversation's ledger. A finishing call without a key names its target."""
@@ -251,6 +261,8 @@ class Prerequisites:
         """Wait for the entries, claim the resources, and store the old state. None if any of these is refused."""
         if not await (self._entries or self._write_entries(run.call_id)):
             return None
+        if asyncio.get_running_loop().time() - self._entry_sent_s > OPENING_WAIT_S / 2:
+            await self._check_exclusive_run(None)  # a newer run may have stopped waiting for this call to open
         await self._record_key_use(run)
         if self._needs_bar() and not await bar_older_replicas(self._calls, CallRef(run.call_id, run.incarnation)):
             return None

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.finishing.duplicate_calls import DuplicateCalls
 from epochfence.calls.identity import Identity
 from epochfence.calls.open_calls import OpenCalls
@@ -44,6 +45,7 @@ class Request:
     - `note`: further fields for the call's entry in its conversation.
     - `undo_if_cancelled`: give the call up when the last request that waits for it is cancelled.
     - `needs_thread`: each attempt first waits for one of the tool's slots.
+    - `exclusive_run`: the tool does not start if this run is superseded.
     """
 
     tool: Tool
@@ -61,6 +63,7 @@ class Request:
     last_arguments: Callable[[], Awaitable[bytes]] | None = None
     target: bytes | None = None
     needs_thread: bool = False
+    exclusive_run: ExclusiveRun | None = None
 
 
 class Ended(NamedTuple):

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from epochfence.calls import conversations
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
 from epochfence.calls.cancellation import give_up
+from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.finishing.duplicate_calls import DuplicateCalls
 from epochfence.calls.labels import MOST_OF_A_USER, require_fit
 from epochfence.calls.lifecycle import Call
@@ -424,7 +425,7 @@ class Calls:
 
     async def rollback_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> TakenBack:
         """`rollback` for the calls after a chat turn."""
-        return await self._rollbacks.run(await self._rollbacks.choose_after_turn(conversation, turn, asking))
+        return await self._rollbacks.run_after_turn(conversation, turn, asking)
 
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """The calls that this agent has made in a conversation, oldest first."""
@@ -438,6 +439,7 @@ class Calls:
         is_lost: conversations.IsLost,
         within: Run | None = None,
         head: LedgerHead | None = None,
+        reader: ExclusiveRun | None = None,
     ) -> conversations.Unseen:
         """The news of a conversation after a bookmark: lost calls, ends of calls, and calls that were rolled back.
 
@@ -447,7 +449,7 @@ class Calls:
         services = self._services
         around = [] if within is None else [run.lineage.call_id for run in within.chain]
         return await conversations.unseen(
-            self.log, services.agent, conversation, bookmark, is_lost, around, services.wait_timeout_ms, head
+            self.log, services.agent, conversation, bookmark, is_lost, around, services.wait_timeout_ms, head, reader
         )
 
     async def record_told(self, conversation: str, told: Iterable[conversations.Seen]) -> None:

@@ -31,7 +31,7 @@ from epochfence.agents.take_back import take_back_tool
 from epochfence.errors import UsageError
 from epochfence.testing import probe_blocking
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
-from tests.support.frameworks import chat_buttons, neutral_chats, on_langchain, rewinds
+from tests.support.frameworks import chat_buttons, neutral_chats, on_langchain, overlapping_runs, rewinds, slow_agents
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
 from tests.support.frameworks.on_google_adk import Drives, DrivesTwoAgents, Follows, agent_with
 from tests.support.frameworks.ready_made_page import Page
@@ -418,3 +418,25 @@ def test_an_invocation_id_names_a_turn() -> None:
         await fence.rollback(driver.conversation, after_turn=runs[0][-1].invocation_id)
 
     assert seats.taken == [1]
+
+
+@pytest.mark.parametrize("case", overlapping_runs.CASES)
+def test_overlapping_runs(case: str) -> None:
+    overlapping_runs.play(case, slow_agents.GoogleADK())
+
+
+@pytest.mark.parametrize("is_resent", [False, True])
+def test_overlapping_agents_of_one_run_are_superseded_together(is_resent: bool) -> None:
+    seats, adk, ids = Seats(), slow_agents.GoogleADK(), overlapping_runs.exclusive()
+    book = seats.booking()
+    agents = [adk.make_agent([book], slow_agents.Model(books(seat), thinks_s=2), f"clerk{seat}") for seat in (1, 2)]
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        run = asyncio.create_task(adk.run_agent(fence, ParallelAgent(name="both", sub_agents=agents), ids))
+        await asyncio.sleep(1)
+        if is_resent:
+            await adk.run(fence, [book], slow_agents.Model(), ids)
+        await (overlapping_runs.expect_superseded(run) if is_resent else run)
+
+    assert seats.taken == ([] if is_resent else [1, 2])

@@ -17,12 +17,14 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.langgraph_runs import find_run
 from epochfence.agents.history.langgraph_streams import unstreamed
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, turn_of_messages
+from epochfence.agents.history.turns import Turn, TurnIds, is_exclusive, turn_of_messages
 from epochfence.agents.restoring import BOOKMARK, History, Restored
 from epochfence.agents.scope.call_sites import current_model_call
+from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.compat.agents.text_turns import text_turn_of
 from epochfence.errors import extra
 from epochfence.system.bounded_dict import BoundedDict
@@ -44,6 +46,9 @@ Translated: TypeAlias = Message[Any]
 
 ANSWERED = "epochfence_answered"
 """Marks a tool's message that has come through the fence."""
+
+NO_FENCED_CALL = "epochfence_no_fenced_call"
+"""Marks such a message if its tool has called no fenced function, as after a denial within the tool."""
 
 _CARRIED = "epochfence_restored"
 """Marks a carrier. Its value has, for each tool_call_id, the call's `note`, whether it is answered `in_place`, and its
@@ -83,6 +88,8 @@ class ModelNodeRun:
         if begins_run and TurnIds.of_run(config.get("configurable"), None):
             state = self._stored  # an edit may have removed messages that the state's own bookmark has seen
         history = history_of(state, config, tools, self._settled)
+        if not begins_run:  # a user's decision always resumes the graph
+            history = replace(history, bypassed=())
         self.history = replace(history, begins_run=begins_run and not self._at_open_end(MessageKind.RESTORED))
         self.found = Restored()
 
@@ -412,6 +419,7 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
         inserts_earlier_calls=True,
         messages=() if is_only_in_state else translated[marked:],
         answers_to=partial(_answers_to, since),
+        bypassed={one for one in history_rules.find_unread_answers(translated) if _answers_to(since, one)},
     )
 
 
@@ -424,10 +432,17 @@ def turn_in(state: Any, config: RunnableConfig) -> Turn | None:
     newest = list(islice(_exchanges_newest_first(messages), 2))
     request = next((message.item for message in newest if message.kind is MessageKind.USER), None)
     own_id = None if request is None or "lc_source" in request.additional_kwargs else request.id
-    turn = turn_of_messages(newest[::-1], _CONTENT, TurnIds.of_run(config.get("configurable"), own_id))
+    ids = TurnIds.of_run(config.get("configurable"), own_id, find_exclusive_run(config))
+    turn = turn_of_messages(newest[::-1], _CONTENT, ids)
     if turn is None:
         return None
     return replace(turn, texts=cache(lambda: text_turn_of([*_exchanges_newest_first(messages)][::-1], _CONTENT)))
+
+
+def find_exclusive_run(config: RunnableConfig) -> ExclusiveRun | None:
+    """The state of the graph's run, if its config makes it exclusive."""
+    options = config.get("configurable", {})
+    return find_run(thread_of(config), str(options["turn"])) if is_exclusive(options) else None
 
 
 def _exchanges_newest_first(messages: Sequence[BaseMessage]) -> Iterator[Translated]:
@@ -464,9 +479,13 @@ def _restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[
     return successes
 
 
+def _may_deny(answer: ToolMessage) -> bool:
+    return ANSWERED not in answer.response_metadata or NO_FENCED_CALL in answer.response_metadata
+
+
 def _answers_to(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
     answers = [one for one in messages if isinstance(one, ToolMessage) and one.tool_call_id == tool_call_id]
-    if all(ANSWERED in answer.response_metadata for answer in answers):
+    if not any(map(_may_deny, answers)):
         return []
     return [answer.content for answer in answers]
 

@@ -15,7 +15,12 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.fenced_call import value_of
 from epochfence.agents.history.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
-from epochfence.agents.history.own_answers import AnswersTo, closed_by_application, requests_to_check
+from epochfence.agents.history.own_answers import (
+    AnswersTo,
+    closed_by_application,
+    find_bypassed_requests,
+    requests_to_check,
+)
 from epochfence.agents.history.rules import DO_NOT_REPEAT, new_ids, without_texts
 from epochfence.agents.history.step_outcomes import TOOL_CALL, StepOutcomes
 from epochfence.agents.history.turn_log import TurnLog
@@ -33,6 +38,7 @@ from epochfence.calls.conversations import (
     unseen_entries,
     with_undo_around,
 )
+from epochfence.calls.exclusive_runs import ExclusiveRun, drop_refused_requests
 from epochfence.calls.rollback import first_entries
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
@@ -183,6 +189,7 @@ class MissedCallsReader:
         answers_to: AnswersTo | None = None,
         stopped: Container[str] = (),
         begins_run: bool = False,
+        bypassed: Container[str] = (),
     ) -> Missed:
         """The calls of a model that its history lacks. Run it in the fence's event loop."""
         if self.site is not None and self.site.asked:
@@ -196,7 +203,7 @@ class MissedCallsReader:
         head, start = await turns.begin_reading(has_open_calls=has_open_calls)
         if head is None:
             return Missed(start)
-        entries = await unseen_entries(self.calls.log, self.agent, conversation, head, start)
+        entries = await unseen_entries(self.calls.log, self.agent, conversation, head, start, turn.run)
 
         # 2. Match them with its answers, apart from those that the application has written.
         closed: set[str] = set()
@@ -204,10 +211,14 @@ class MissedCallsReader:
         if answers_to and (requests := requests_to_check(entries, self.agent, answers_to, only)):
             requests = await turns.texts.of_unended_turns(requests, head)
             closed = await closed_by_application(self.calls.log, requests, answers_to)
+        denied: set[str] = set()
+        if answers_to and (requests := find_bypassed_requests(entries, self.agent, bypassed)):
+            denied = await closed_by_application(self.calls.log, requests, answers_to)
+        closed |= denied
         is_lost = _test_for_lost([], is_known, (), closed)
         if start != bookmark and any(_tool_call_id_of(numbered.entry) in answered_ids for numbered in entries):
             await self._match_answers_before(start, conversation, head, is_lost)
-        unseen = await self._unseen(conversation, start, is_lost, head)
+        unseen = await self._unseen(conversation, start, is_lost, head, turn.run)
         _tell_undos(unseen, lambda seen: seen.call.call_id in closed or turns.is_undone_since_stored(seen))
 
         # 3. Tell the calls of the present turn from those of earlier turns.
@@ -219,7 +230,9 @@ class MissedCallsReader:
             if bookmark is None:  # a summary or an edited reply may still speak of the calls of ended turns
                 _tell_undos(unseen, lambda seen: seen.number <= ended)
             for seen in filterfalse(turns.has_ids_for, told):
-                if turns.texts.is_earlier(seen, ended, has_older_bookmark=bookmark is not None and seen in unseen.lost):
+                is_shown_in_turn = seen.call.call_id in denied and not turn.is_unanswered
+                has_older_bookmark = bookmark is not None and seen in unseen.lost
+                if not is_shown_in_turn and turns.texts.is_earlier(seen, ended, has_older_bookmark=has_older_bookmark):
                     earlier.append(seen)
             await turns.adopt([seen.call.call_id for seen in unseen.lost if seen not in earlier])
         missed = _marked(await self._in_words(conversation, unseen), {seen.call.call_id for seen in earlier}, closed)
@@ -260,12 +273,22 @@ class MissedCallsReader:
         if conversation is None:
             return Missed(bookmark)
         is_lost = _test_for_lost(site.path, is_known, site.asked[-1].nested)
-        return await self._in_words(conversation, await self._unseen(conversation, bookmark, is_lost), site.path)
+        run = site.exclusive_run
+        head = None
+        if run is not None and run.has_begun_in(self.calls.log) and run.conversation == conversation:
+            head = await run.check()
+        unseen = await self._unseen(conversation, bookmark, is_lost, head)
+        return await self._in_words(conversation, unseen, site.path)
 
     async def _unseen(
-        self, conversation: str, bookmark: str | None, is_lost: IsLost, head: LedgerHead | None = None
+        self,
+        conversation: str,
+        bookmark: str | None,
+        is_lost: IsLost,
+        head: LedgerHead | None = None,
+        reader: ExclusiveRun | None = None,
     ) -> Unseen:
-        return await self.calls.unseen(conversation, bookmark, is_lost, self.site and self.site.outer, head)
+        return await self.calls.unseen(conversation, bookmark, is_lost, self.site and self.site.outer, head, reader)
 
     async def _match_answers_before(
         self, bookmark: str | None, conversation: str, head: LedgerHead, is_lost: IsLost
@@ -273,7 +296,7 @@ class MissedCallsReader:
         """Let the older calls claim their answers. Models reuse ids, so a lost call could otherwise take one."""
         ledger = self.calls.log.ledger(ledgers.conversation(conversation))
         received = entries_before(bookmark, head)
-        for request in first_entries(await ledger.entries(head), self.agent):
+        for request in first_entries(drop_refused_requests(await ledger.entries(head), self.agent), self.agent):
             if request.number <= received:
                 is_lost(request.entry.to_fields())
 

@@ -99,8 +99,8 @@ class RequestRestorer:
             self._newest[self._key] = replace(last, hands_to=())
         self.turn = None  # a later run without the fence may inherit this object
 
-    async def request(self, restore: Restore) -> list[Item]:
-        """The input for the model. Raises FenceAwayError."""
+    async def request(self, restore: Restore, invoked: Collection[str]) -> list[Item]:
+        """The input for the model. `invoked`: the tool_call_ids whose tools this run has called."""
         # 1. Find the earlier additions, and the part of the history that the bookmark has not seen.
         last = self._newest.get(self._key, _ModelRequest())
         if self._follows_what_the_provider_keeps(last):
@@ -126,8 +126,15 @@ class RequestRestorer:
         # 2. Compare it with the log. Calls that a handoff's filter has removed do not come back as calls.
         tools = {tool.name for tool in self._data.agent.tools}
         history = history_of(self._conversation, last.bookmark if continues else None, since, whole, tools)
-        history = replace(history, turn=self.turn, inserts_earlier_calls=True, answers_to=partial(_answers_to, since))
-        history = replace(history, begins_run=not is_same_turn)
+        unread = history_rules.find_unread_answers(_FORMAT.read(since if continues else self._items))
+        bypassed = unread.difference(invoked)
+
+        def answers_to(tool_call_id: str) -> list[Any]:
+            """Beside a denial, the session may have the answer that another try has got. The model will not read it."""
+            return _answers_to(self._items if tool_call_id in bypassed else since, tool_call_id)
+
+        history = replace(history, turn=self.turn, inserts_earlier_calls=True, answers_to=answers_to)
+        history = replace(history, begins_run=not is_same_turn, bypassed=bypassed)
         found = await restoring.restored(self._fence, history, "notes" if is_filtered_handoff else restore)
 
         # 3. Store the new additions before the model reads them.

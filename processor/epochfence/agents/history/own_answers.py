@@ -1,5 +1,7 @@
 """Finds the calls that an application has closed with an answer of its own, such as "Stopped": rule 7 of `rules`.
 
+A denial is such an answer too. Another try of the turn may have got an approval, and may have run the call.
+
 If a hook has changed a real answer, it may look the same. Its call is then restored once more, through that hook.
 """
 
@@ -35,6 +37,14 @@ def requests_to_check(
         requests = [request for request in requests if request.entry.note["path"][0][0] in only]
     unended = [request for request in requests if request.number > ends.get(request.entry.note.get(TURN_ID, ""), 0)]
     return [request for request in unended[-_MOST_CHECKED:] if answers_to(_tool_call_id(request))]
+
+
+def find_bypassed_requests(
+    entries: Sequence[Numbered[ConversationEntry]], agent: str, tool_call_ids: Container[str]
+) -> list[Numbered[CallRequested]]:
+    """The requests for the calls of `History.bypassed`. The end of their turn may be that of another try."""
+    requests = [request for request in first_entries(entries, agent) if request.entry.note.get("path")]
+    return [request for request in requests if _tool_call_id(request) in tool_call_ids][-_MOST_CHECKED:]
 
 
 async def closed_by_application(

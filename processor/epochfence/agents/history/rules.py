@@ -12,7 +12,7 @@
 6. A restored call of the present turn comes after the user's message. A call of an earlier turn comes before it,
    between an opening and a closing message, so that it does not look like the answer to that message.
 7. An application may close a stopped call with a text of its own. So an answer from a turn that did not end counts
-   only if it shows the call's outcome.
+   only if it shows the call's outcome. So does a user's denial.
 
 `arranged` applies rules 1 and 4 to 6. It gives the same request from every order in which a framework may store the
 additions of one turn, and it does not change its own result. This is how rule 2 holds in each process.
@@ -213,6 +213,14 @@ def open_end(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
     if replies:
         return messages[replies[-1] + 1 :]
     return messages
+
+
+def find_unread_answers(messages: Sequence[Message[Item]]) -> set[str]:
+    """The tool_call_ids of the answers at the open end, unless the user has written since."""
+    unread = open_end(messages)
+    if any(message.kind is MessageKind.USER for message in unread):
+        return set()
+    return {message.answers for message in unread if message.answers is not None}
 
 
 def _turns_of(messages: Iterable[Message[Item]]) -> list[_ModelTurn[Item]]:

@@ -32,6 +32,8 @@ class TurnLog:
     """The log's side of one request to a model. `bookmark` is the history's own. Use it in the fence's event loop."""
 
     def __init__(self, calls: CallLog, agent: str, conversation: str, turn: Turn, bookmark: str | None) -> None:
+        self._calls = calls
+        self._conversation = conversation
         self._agent = agent
         self._turn = turn
         self._bookmark = bookmark
@@ -44,23 +46,40 @@ class TurnLog:
     # ---- writing ----------------------------------------------------------------------------------------------------
 
     async def begin(self) -> LedgerHead | None:
-        """Return the conversation's head. The first request of a turn records its beginning in the same round trip."""
+        """Return the conversation's head. The first request of a turn records its beginning in the same round trip.
+
+        Raises SupersededError, as each method that writes does.
+        """
+        if run := self._turn.run:
+            return await self.begin_run() or await run.check()
         is_first = self._turn.is_unanswered or (self._turn.is_declared and self._bookmark is None)
         if self._mark is not None and is_first:
             return await self._ledger.append(self._mark)
         return await self._ledger.head()
 
+    async def begin_run(self) -> LedgerHead | None:
+        """Begin the turn's exclusive run. Returns None if it has begun before."""
+        assert self._turn.run is not None
+        assert self._mark is not None
+        return await self._turn.run.begin(self._calls, self._conversation, self._mark)
+
+    async def _append(self, mark: TurnMark) -> LedgerHead | None:
+        run = self._turn.run
+        if run is not None and run.has_begun_in(self._calls):
+            return await run.append_if_current(mark)
+        return await self._ledger.append(mark)
+
     async def adopt(self, call_ids: Sequence[str]) -> None:
         """Record that these calls without ids answer the present request, so that its rollback covers them."""
         if call_ids and self._mark is not None and self._mark.is_declared:
-            await self._ledger.append(replace(self._mark, adopts=tuple(call_ids)))
+            await self._append(replace(self._mark, adopts=tuple(call_ids)))
 
     async def end(self, reply: str | None) -> None:
         """Record the end of the turn. `reply`: the model's final text, if the history lacks it."""
         if self._mark is None:
             head = await self._ledger.head()
         else:
-            head = await self._ledger.append(replace(self._mark, is_end=True, bookmark=self._bookmark))
+            head = await self._append(replace(self._mark, is_end=True, bookmark=self._bookmark))
         if not self._turn.is_declared:
             await self.texts.record_end(head, self._bookmark, reply)
 

@@ -12,9 +12,10 @@ from functools import cache, partial
 from typing import Any, Self
 
 from epochfence.agents.history.rules import ContentReader, Item, Message, MessageKind
+from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.turn_order import DECLARED, TURN_ID, TurnId, checked_id, digest_of
 from epochfence.compat.agents.text_turns import TextTurn, text_turn_of
-from epochfence.errors import UsageError
+from epochfence.errors import UsageError, must_be
 from epochfence.logger import Log
 from epochfence.protocol.conventions.ledgers import TurnMark
 
@@ -29,6 +30,30 @@ def _warn_of_missing_after() -> None:
     )
 
 
+@cache
+def _warn_of_unused_exclusive() -> None:
+    log.warning(
+        "the option `exclusive` of a run is not used, so an overlapping run can repeat its calls",
+        what_to_do="pass it as True, beside both `turn` and `after`",
+    )
+
+
+def create_run(*, exclusive: bool) -> ExclusiveRun | None:
+    """The state for a run with the option `exclusive`. Raises UsageError if that is no bool."""
+    must_be(bool, exclusive=exclusive)
+    return ExclusiveRun() if exclusive else None
+
+
+def is_exclusive(options: Mapping[str, Any] | None) -> bool:
+    """Whether a run's options make it exclusive. A program may use the name for itself, so a misfit only warns."""
+    if not options or not options.get("exclusive"):
+        return False
+    if options["exclusive"] is True and options.get("turn") is not None and "after" in options:
+        return True
+    _warn_of_unused_exclusive()
+    return False
+
+
 @dataclass(frozen=True)
 class TurnIds:
     """The ids of a turn. `after` is known only if they are declared."""
@@ -36,22 +61,29 @@ class TurnIds:
     turn: str
     after: str | None = None
     is_declared: bool = False
+    run: ExclusiveRun | None = None
 
     @classmethod
-    def declared(cls, turn: object, after: object) -> Self | None:
+    def declared(cls, turn: object, after: object, run: ExclusiveRun | None = None) -> Self | None:
         """The options `turn` and `after`. None if neither is given. Raises UsageError."""
         if turn is None and after is not None:
             raise UsageError("after needs turn, the id of the present turn")
+        if turn is None and run is not None:
+            raise UsageError("exclusive needs turn, the id of the present turn")
         if turn is None:
             return None
-        return cls(checked_id("turn", turn), None if after is None else checked_id("after", after), is_declared=True)
+        return cls(
+            checked_id("turn", turn), None if after is None else checked_id("after", after), is_declared=True, run=run
+        )
 
     @classmethod
-    def of_run(cls, options: Mapping[str, Any] | None, own_id: str | None) -> Self | None:
+    def of_run(
+        cls, options: Mapping[str, Any] | None, own_id: str | None, run: ExclusiveRun | None = None
+    ) -> Self | None:
         """The ids in a run's options, or else the framework's id. A program may use one of the names for itself."""
         if options and options.get("turn") is not None:
             if "after" in options:
-                return cls.declared(options["turn"], options["after"])
+                return cls.declared(options["turn"], options["after"], run)
             _warn_of_missing_after()
         return cls(own_id) if own_id else None
 
@@ -78,6 +110,11 @@ class Turn:
         """Whether the application has given the ids."""
         return self.ids is not None and self.ids.is_declared
 
+    @property
+    def run(self) -> ExclusiveRun | None:
+        """The run that serves the turn, if it is exclusive."""
+        return None if self.ids is None else self.ids.run
+
     def to_fields(self, conversation: str) -> dict[str, Any]:
         """The fields that name this turn in the entry of a call."""
         fields: dict[str, Any] = {}
@@ -91,14 +128,18 @@ class Turn:
 
 
 def turn_of(
-    messages: Iterable[tuple[MessageKind, str]], *, turn: TurnId | None = None, after: TurnId | None = None
+    messages: Iterable[tuple[MessageKind, str]],
+    *,
+    turn: TurnId | None = None,
+    after: TurnId | None = None,
+    exclusive_run: ExclusiveRun | None = None,
 ) -> Turn | None:
     """The newest turn, from the kind and the text of each message, and from the application's ids if it has them.
 
     None if there is no id, and no message is the user's.
     """
     translated = [Message(kind, text) for kind, text in messages]
-    return turn_of_messages(translated, ContentReader(lambda text: text), TurnIds.declared(turn, after))
+    return turn_of_messages(translated, ContentReader(lambda text: text), TurnIds.declared(turn, after, exclusive_run))
 
 
 def turn_of_messages(

@@ -20,6 +20,7 @@ from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.block_coverage import Block, frame_of_block, stack_from
 from epochfence.agents.tool_options import FencedTool, FenceInterface
 from epochfence.calls.call_log import TRANSACTION, kind_of
+from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.calls.identity import Slots
 from epochfence.calls.run_state import Run, RunningCall
 from epochfence.calls.transactions import Transaction
@@ -65,6 +66,7 @@ class ModelCall:
     - `conversation`: returns the conversation if it is not the scope. None from it means that there is none.
     - `turn`: returns the turn in which the model has made the call, as in `History.turn`.
     - `was_unconverted`: a released version gave the tool `arguments` as they are, and made its key from them.
+    - `exclusive_run`: the one that `turn_of` has got, if the run is exclusive.
     """
 
     identity: Callable[[], CallIdentity]
@@ -80,6 +82,7 @@ class ModelCall:
     conversation: Callable[[], str | None] | None = None
     turn: Callable[[], Turn | None] | None = None
     was_unconverted: bool = False
+    exclusive_run: ExclusiveRun | None = None
 
 
 @dataclass(frozen=True)
@@ -160,7 +163,8 @@ class RunningModelCall:
 
     call: ModelCall
     inside: list[EnclosedCall] = field(default_factory=list)
-    away: FenceAwayError | None = None
+    fatal: FenceAwayError | SupersededError | None = None
+    """An error that must end the run, even if a tool or a sub-agent has caught it."""
     has_failed: bool = False
     """The framework has ended the call with an error. Its tool may not start any more."""
     nested: set[str] = field(default_factory=set)
@@ -196,6 +200,13 @@ class CallSite(NamedTuple):
     blocks: "tuple[OpenBlock, ...]" = ()
     undone_if_cancelled: set[Callable[[], None]] | None = None
     tool_call_id: str | None = None
+
+    @property
+    def exclusive_run(self) -> ExclusiveRun | None:
+        """The run that must be current for a call to start here. A fenced tool that has started may finish its work."""
+        if not self.asked or self.running_depth:
+            return None
+        return self.asked[0].call.exclusive_run
 
     def note_for(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
         """The fields by which a history finds a call that is made here. The model's calls around count the request."""
@@ -462,6 +473,13 @@ def _of_outer_call(
     if is_new_run:
         return site._replace(salt=short(str(run.lineage)))
     return site
+
+
+def note_fatal(error: FenceAwayError | SupersededError) -> None:
+    """Let each model's call around the running code end with this error, because a sub-agent may hide it."""
+    site = current()
+    for asked in () if site is None else site.asked:
+        asked.fatal = asked.fatal or error
 
 
 def tools_around(fence: FenceInterface) -> list[str]:

@@ -15,7 +15,7 @@ def plain_answer(answer: Any) -> Any:
 
 def undelivered(asked: RunningModelCall, answer: Any, error: Exception | None) -> list[EnclosedCall]:
     """The calls whose answers the model will not get: the framework has stopped waiting, or has failed afterwards."""
-    if asked.away is not None or isinstance(error, asked.call.asks):
+    if asked.fatal is not None or isinstance(error, asked.call.asks):
         return []
     asked.has_failed = error is not None or isinstance(answer, ErrorAnswer)
     direct = [call for call in asked.inside if call.is_direct][-1:]
@@ -27,8 +27,8 @@ def undelivered(asked: RunningModelCall, answer: Any, error: Exception | None) -
 
 def answer_or_raise(asked: RunningModelCall, answer: Any, error: Exception | None, told: list[NotDone | None]) -> Any:
     """The framework's answer, unless a fenced call within has ended without one. `told` is about the undelivered."""
-    if asked.away is not None:
-        raise asked.away
+    if asked.fatal is not None:
+        raise asked.fatal
     for not_done in filter(None, told):
         raise not_done from not_done.__cause__ or error
     newest = next(reversed([call for call in asked.inside if call.is_direct] or asked.inside), None)

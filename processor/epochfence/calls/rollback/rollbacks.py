@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
+from epochfence.calls.exclusive_runs import drop_refused_requests, find_new_owner
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.fact_loading import PlanLoader
@@ -193,13 +194,21 @@ class Rollbacks:
             after_entry = numbers[after]
         return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(asking))
 
-    async def choose_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> RollbackRange:
-        """Choose the calls after a chat turn, or those of all turns for None. Raises UsageError."""
+    async def choose_after_turn(
+        self, conversation: str, turn: TurnId | None, asking: Iterable[str]
+    ) -> RollbackRange | None:
+        """Choose the calls after a chat turn, or those of all turns for None. Raises UsageError.
+
+        Returns None if no turn is kept and the agent has no entry, as when a chat's first message has never arrived.
+        """
         must_be(str, conversation=conversation)
         kept = None if turn is None else digest_of(conversation, checked_id("after_turn", turn))
         ledger = self._calls.ledger(ledgers.conversation(conversation))
         head = await ledger.require_head("a rollback")
         entries = await ledger.entries(head)
+        if kept is None and not any(numbered.entry.agent == self._agent for numbered in entries):
+            return None
+        entries = list(drop_refused_requests(entries, self._agent))
         order = TurnOrder(entries, self._agent)
         if kept is None and not order.has_ids_from_start:
             raise UsageError(_OLDER_THAN_IDS)
@@ -265,7 +274,7 @@ class Rollbacks:
 
     # ---- making it durable ------------------------------------------------------------------------------------------
 
-    async def open_one_like(self, chosen: RollbackRange) -> Begun | None:
+    async def open_one_like(self, chosen: RollbackRange, *, supersedes: bool = False) -> Begun | None:
         """An open rollback of the same calls. Callers ask again after a crash, and each rollback would read all."""
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         async for numbered in ledger.newest_first(await ledger.head()):
@@ -273,9 +282,11 @@ class Rollbacks:
             if self._is_of_a_call(entry):
                 return None
             if not isinstance(entry, RollbackBegun) or entry.agent != self._agent:
+                if supersedes and find_new_owner(entry, self._agent):
+                    return None  # only a new entry ends this run
                 continue
             state = await self._calls.state(entry.call_id)
-            if not isinstance(state, Compensating):
+            if not isinstance(state, Compensating) or (supersedes and not entry.supersedes):
                 return None
             call = await self._calls.tool_call(entry.call_id, state.incarnation)
             its_range = RollbackRange.from_arguments(call.arguments)
@@ -284,12 +295,12 @@ class Rollbacks:
             return None
         return None
 
-    async def open(self, chosen: RollbackRange, call_id: str) -> Begun:
+    async def open(self, chosen: RollbackRange, call_id: str, *, supersedes: bool = False) -> Begun:
         """Make a rollback durable."""
         # Calls that entered before this entry are rolled back. A call that still waits sees it, and does not start.
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         keep_ms = KEEP_WHILE_UNDONE_MS if self._calls.forgets_by_time else 0
-        mark = await ledger.append(RollbackBegun(call_id, self._agent), keep_ms=keep_ms)
+        mark = await ledger.append(RollbackBegun(call_id, self._agent, supersedes), keep_ms=keep_ms)
         if mark is not None:
             chosen = replace(chosen, until_entry=mark.count)
         call = ToolCall(
@@ -313,16 +324,28 @@ class Rollbacks:
 
     # ---- the work ---------------------------------------------------------------------------------------------------
 
-    async def run(self, chosen: RollbackRange) -> TakenBack:
+    async def run_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> TakenBack:
+        """Supersede the conversation's exclusive run, and roll back the calls after a chat turn."""
+        chosen = await self.choose_after_turn(conversation, turn, asking)
+        if chosen is not None:
+            return await self.run(chosen, supersedes=True)
+        log.warning(
+            "a rollback has undone nothing, because the log knows no turn of its conversation",
+            what_to_do="nothing, if its first message never arrived. Otherwise check the conversation's id",
+        )
+        nothing = RollbackRange(conversation, after=None, incarnation=None, after_entry=0, until_entry=0)
+        return TakenBack(complete_since=await self.complete_since(nothing))
+
+    async def run(self, chosen: RollbackRange, *, supersedes: bool = False) -> TakenBack:
         """Roll back the calls of a conversation. If this is cancelled, the rollback goes on.
 
         A report that leaves a call comes from a plan that was made after this request.
         """
-        same = await self.open_one_like(chosen)
+        same = await self.open_one_like(chosen, supersedes=supersedes)
         call_id = rollback_id() if same is None else same.call_id
         self._unfinished.follow(call_id)
         try:
-            begun = same or await self.open(chosen, call_id)
+            begun = same or await self.open(chosen, call_id, supersedes=supersedes)
             has_older_plan = same is not None and call_id in self._running
             report = report_of((await self._ended(begun)).results)
             if has_older_plan and report.not_undone:

@@ -176,10 +176,12 @@ class RollbackBegun:
 
     call_id: str
     agent: str
+    supersedes: bool = False
+    """Whether it ends the exclusive run that has begun before."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
-        return {"rollback": self.call_id, "agent": self.agent}
+        return _present(rollback=self.call_id, agent=self.agent, supersedes=self.supersedes or None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,11 +232,14 @@ class TurnMark:
     """At the end: the bookmark of the last request to the model."""
     adopts: tuple[str, ...] = ()
     """The call_ids of an earlier try without ids, which the model has got as this turn's calls."""
+    run: str | None = None
+    """The id of the exclusive run that begins here."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
         facts = _present(agent=self.agent, after=self.after, declared=self.is_declared or None, bookmark=self.bookmark)
-        return {"ends" if self.is_end else "begins": self.turn, **facts, **_present(adopts=self.adopts or None)}
+        facts |= _present(adopts=self.adopts or None, run=self.run)
+        return {"ends" if self.is_end else "begins": self.turn, **facts}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
@@ -247,6 +252,7 @@ class TurnMark:
             is_end="ends" in fields,
             bookmark=fields.get("bookmark"),
             adopts=tuple(fields.get("adopts", ())),
+            run=fields.get("run"),
         )
 
 
@@ -271,7 +277,7 @@ def _conversation_entry(fields: Fields) -> ConversationEntry:
     if "waits" in fields:
         return CallWaits(fields["waits"], agent)
     if "rollback" in fields:
-        return RollbackBegun(fields["rollback"], agent)
+        return RollbackBegun(fields["rollback"], agent, fields.get("supersedes", False))
     return TurnMark.from_fields(fields)
 
 

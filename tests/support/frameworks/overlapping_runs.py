@@ -1,0 +1,182 @@
+"""Runs of one chat that overlap on two replicas, in virtual time. Each integration must pass each of `CASES`."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from epochfence.agents import SupersededError
+from epochfence.testing.adapter_scenes import Ask
+from tests.support.frameworks.conversation import Seats, books
+from tests.support.frameworks.slow_agents import Loop, Model
+from tests.support.logs.shop import scene
+
+HELP = Ask("helper", {"request": "A seat"}, "call_help")
+
+
+def exclusive(turn="m1", after=None):
+    return {"turn": turn, "after": after, "exclusive": True}
+
+
+class Chat:
+    """The older run is on the replica `fence`, and the newer one on `other`."""
+
+    @classmethod
+    async def open(cls, shop, integration=None, **options):
+        chat = cls()
+        chat.shop = shop
+        chat.integration = integration or Loop()
+        chat.seats = Seats()
+        chat.book = chat.seats.booking(**options)
+        chat.fence = await shop.open(chat.book)
+        chat.other = await shop.open(chat.book)
+        return chat
+
+    async def start(self, model, ids=None, tools=None, **options):
+        """Returns the run's task after one second."""
+        run = self.integration.run(self.fence, tools or [self.book], model, ids or exclusive(), **options)
+        task = asyncio.create_task(run)
+        await asyncio.sleep(1)
+        return task
+
+    async def send(self, model, ids=None, **options):
+        await self.integration.run(self.other, [self.book], model, ids or exclusive(), **options)
+
+    async def roll_back(self, after_turn=None):
+        return await self.other.rollback(self.integration.conversation, after_turn=after_turn)
+
+
+async def expect_superseded(run):
+    with pytest.raises(SupersededError):
+        await run
+
+
+async def resend(chat, *, old_s, new_s=0, tool_s=0, seats=(1,), **options):
+    asks = [books(seat, wait=tool_s) for seat in seats]
+    old, new = Model(*asks, thinks_s=old_s), Model(*asks, thinks_s=new_s)
+    run = await chat.start(old, **options)
+    await chat.send(new, **options)
+    await expect_superseded(run)
+    assert sorted(chat.seats.starts) == chat.seats.taken == list(seats)
+    assert new.requests[-1].count("is yours") == len(seats)
+    assert "superseded" not in old.requests[-1]
+
+    later = Model()
+    await chat.send(later, exclusive("m2", "m1"), **options)
+    assert "book" not in later.requests[-1]
+
+
+async def write_again(chat, *, after):
+    """A second message, or a second tab, while the first message's tool runs."""
+    run = await chat.start(Model(books(1, wait=2)))
+    await chat.send(Model(books(1)), exclusive("m2", after))
+    await expect_superseded(run)
+    assert chat.seats.starts == chat.seats.taken == [1]
+
+
+async def edit(chat, *, old_s, tool_s=0):
+    await chat.send(Model(books(1)))
+    run = await chat.start(Model(books(2, wait=tool_s), thinks_s=old_s), exclusive("m2", "m1"))
+    await chat.roll_back("m1")
+    await expect_superseded(run)
+    await chat.send(Model(books(3)), exclusive("m3", "m1"))
+    assert chat.seats.taken == [1, 3]
+
+
+async def supersede_a_sub_agent(chat, *, old_s, tool_s=0, is_hand_written=False):
+    outer, inner = Model(HELP), Model(books(1, wait=tool_s), thinks_s=old_s)
+    make_helper = partial(Loop.make_helper, chat.integration) if is_hand_written else chat.integration.make_helper
+    run = await chat.start(outer, tools=[make_helper(chat.fence, [chat.book], inner)])
+    await chat.send(Model())
+    await expect_superseded(run)
+    assert chat.seats.starts == ([1] if tool_s else [])
+    assert (len(outer.requests), len(inner.requests)) == (1, 1)
+
+
+async def use_a_sub_agent(chat):
+    helper = chat.integration.make_helper(chat.fence, [chat.book], Model(books(1)))
+    await (await chat.start(Model(HELP, books(2)), tools=[helper, chat.book]))
+    assert chat.seats.taken == [1, 2]
+
+
+async def overlap_with_a_plain_run(chat, *, is_older_exclusive):
+    run = await chat.start(Model(books(1), thinks_s=2), exclusive() | {"exclusive": is_older_exclusive})
+    await chat.send(Model(books(2)), exclusive("m2") | {"exclusive": not is_older_exclusive})
+    await run
+    assert chat.seats.taken == [1, 2]
+
+
+async def count_requests_to_the_log(chat):
+    counts = []
+    for turn, is_exclusive in enumerate([False, False, True, True]):
+        before = len(chat.shop.cluster.decisions(ledgers=True))
+        ids = exclusive(turn, turn - 1 if turn else None) | {"exclusive": is_exclusive}
+        helper = chat.integration.make_helper(chat.fence, [chat.book], Model(books(3)))
+        await (await chat.start(Model(books(1), books(2), HELP), ids, [chat.book, helper]))
+        counts.append(len(chat.shop.cluster.decisions(ledgers=True)) - before)
+    assert len(chat.seats.taken) == 12
+    assert counts[1] == counts[2] == counts[3]
+
+
+async def retry_an_unsent_first_message(chat):
+    for _ in range(2):
+        report = await chat.roll_back()
+        assert (report.undone, report.not_undone) == ([], [])
+    await chat.send(Model(books(1)))
+    assert chat.seats.taken == [1]
+
+
+async def decide_on_an_approval(chat, *decisions, ids, tool_s=0):
+    model = Model(books(1, wait=tool_s))
+    decide = await chat.integration.ask_for_approval(chat.fence, chat.book, model, ids)
+    runs = []
+    for is_approved in decisions:
+        runs.append(asyncio.create_task(decide(is_approved)))
+        await asyncio.sleep(1)
+    await asyncio.gather(*runs, return_exceptions=True)
+    next_turn = await runs[-1]
+    await next_turn(ids and ids | {"turn": "m2", "after": "m1"})
+    booked = int(any(decisions))
+    assert chat.seats.starts == chat.seats.taken == [1] * booked
+    assert {request.count("is yours") for request in model.requests[1:]} == {booked}, model.requests
+
+
+def _decide(*decisions, **options):
+    return lambda chat: decide_on_an_approval(chat, *decisions, **options)
+
+
+CASES = {
+    "resend while the model thinks": partial(resend, old_s=2),
+    "resend while both models think": partial(resend, old_s=2, new_s=2),
+    "resend while the tool runs": partial(resend, old_s=0, tool_s=2),
+    "resend during the final reply": partial(resend, old_s=0.7),
+    "resend before parallel calls": partial(resend, old_s=2, seats=(1, 2)),
+    "resend of a stream": partial(resend, old_s=2, streams=True),
+    "resend during the streamed reply": partial(resend, old_s=0.7, streams=True),
+    "resend without restoring": partial(resend, old_s=2, restore="nothing"),
+    "second message": partial(write_again, after="m1"),
+    "second tab": partial(write_again, after=None),
+    "edit while the model thinks": partial(edit, old_s=2),
+    "edit while the tool runs": partial(edit, old_s=0, tool_s=2),
+    "a sub-agent thinks": partial(supersede_a_sub_agent, old_s=2),
+    "a sub-agent's tool runs": partial(supersede_a_sub_agent, old_s=0, tool_s=2),
+    "a tool hides its sub-agent's error": partial(supersede_a_sub_agent, old_s=2, is_hand_written=True),
+    "a sub-agent supersedes nothing": use_a_sub_agent,
+    "a plain run supersedes nothing": partial(overlap_with_a_plain_run, is_older_exclusive=True),
+    "a plain run is not superseded": partial(overlap_with_a_plain_run, is_older_exclusive=False),
+    "no extra round trip": count_requests_to_the_log,
+    "retry of an unsent first message": retry_an_unsent_first_message,
+    "deny": _decide(False, ids=exclusive()),
+    "approve twice": _decide(True, True, ids=exclusive(), tool_s=2),
+    "late deny": _decide(True, False, ids={"turn": "m1", "after": None}),
+    "late deny without ids": _decide(True, False, ids={}),
+    "late deny while the tool runs": _decide(True, False, ids=exclusive(), tool_s=2),
+}
+
+
+def play(case, integration):
+    @scene
+    async def played(shop):
+        await CASES[case](await Chat.open(shop, integration))
+
+    played()
