@@ -48,6 +48,12 @@ def test_the_explorer_notices_a_check_before_the_wait(function, scene):
         assert any(f"the {function} of" in run for run in broken(explore(scene, [OPERATOR], 3)))
 
 
+@pytest.mark.parametrize("scene", ["double-submit", "edit-while-thinking"])
+def test_the_explorer_notices_runs_that_are_not_exclusive(scene):
+    with mock.patch("epochfence.agents.loop.create_run", return_value=None):
+        assert play(scene).wrong
+
+
 def test_a_run_is_the_same_each_time():
     first, second = (play("nested-slow", "pause", 20) for _ in range(2))
     assert first == second

@@ -1,8 +1,12 @@
-"""A chat that 0.5.0 has stored goes on with and without turn ids, and 0.5.0 still reads it afterwards."""
+"""Chats that this tree shares with earlier releases."""
 
 import subprocess
 import sys
 
+import pytest
+
+from epochfence.agents import Fence, SupersededError, fenced, this_call
+from epochfence.agents.loop import ToolLoop
 from tests.support.logs.file_log import end_processors
 from tests.support.processes.verbs import environment
 from tests.support.releases.earlier_version import environment_of, unpack_commit
@@ -60,3 +64,40 @@ def test_a_chat_whose_last_turn_was_cut_off_goes_on(tmp_path):
         assert run(old, "fence.rollback_blocking('ids')") == texts
     finally:
         end_processors(tmp_path / "log.epochfence")
+
+
+def test_exclusive_runs_beside_a_replica_of_0_6_0(tmp_path):
+    old = environment_of(unpack_commit("d7918b0", tmp_path / "old"))
+    log = tmp_path / "log.epochfence"
+
+    @fenced(undo=lambda undo: (tmp_path / f"{undo.uuid}.row").unlink(missing_ok=True), timeout=60)
+    def book(item: str) -> str:
+        (tmp_path / f"{this_call().uuid}.row").write_text(item)
+        return item
+
+    def run_old(statement):
+        subprocess.run([sys.executable, "-c", PROGRAM, statement], cwd=tmp_path, env=old, timeout=140, check=True)
+        return sorted(row.read_text() for row in tmp_path.glob("*.row"))
+
+    def call(loop, item):
+        return loop.call_blocking("book", {"item": item}, response_id=item, tool_call_id=item)
+
+    try:
+        assert run_old("turn('chat', 0, ends=False, turn=0)") == ["chat 0"]
+        with Fence.start([book], connection=f"file:{log}") as fence:
+            messages = [{"role": "user", "content": "Please"}]
+            stale = ToolLoop(fence, "chat", messages, [book], turn=0, exclusive=True)
+            stale.restore_blocking()
+            assert messages[-1]["content"] == "chat 0"
+            stale.end_turn_blocking()
+            fence.rollback_blocking("chat", after_turn=0)
+            current = ToolLoop(fence, "chat", [], [book], turn=1, after=0, exclusive=True)
+            call(current, "new")
+            with pytest.raises(SupersededError):
+                call(stale, "refused")
+
+            assert run_old("turn('chat', 1, turn=1, after=0)") == ["chat 0", "new"]
+            assert run_old("assert not fence.rollback_blocking('chat', after_turn=0).not_undone") == ["chat 0"]
+            assert call(current, "not superseded") == "not superseded"
+    finally:
+        end_processors(log)

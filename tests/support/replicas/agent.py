@@ -3,6 +3,7 @@
 from contextlib import asynccontextmanager, suppress
 
 from epochfence.agents import Fence, NotDone, fenced, this_call
+from epochfence.agents.loop import ToolLoop
 from tests.support.replicas.shop import SETTLE_S, TIMEOUT_S, SoldOutError
 
 _COMMON = {"timeout": TIMEOUT_S, "settle": SETTLE_S, "no_effect": SoldOutError}
@@ -70,6 +71,9 @@ class Agent:
             Fence.open(self._tools.values(), connection=connection) as self.fence,
         ):
             yield self
+
+    def open_loop(self, messages, turn):
+        return ToolLoop(self.fence, "chat", messages, self._tools, turn=turn, exclusive=True)
 
     async def call(self, conversation, step, tool, row, item):
         with self.fence.step(conversation, step=step, tool_call_id="t"):

@@ -4,15 +4,18 @@ A caller adds each effect that it learns of to `told`.
 """
 
 import asyncio
+import json
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from uuid import uuid4
 
-from epochfence.agents import NotDone
+from epochfence.agents import NotDone, SupersededError
 from epochfence.calls import UnknownConversationError
 from tests.support.replicas.shop import SoldOutError
 
 HOUR_S = 3_600
+_THINKING_S = 0.5
 
 
 @dataclass
@@ -24,6 +27,9 @@ class Told:
     """Items that a rollback has covered."""
     not_undone: list = field(default_factory=list)
     """The call_ids that its report has excepted."""
+    is_sent: bool = False
+    has_begun: bool = False
+    """These two are about a chat's first turn."""
     has_first_answer: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -34,7 +40,7 @@ class Scene:
     beside: Callable | None = None
     retention_ms: int = 24 * HOUR_S * 1000
     once: tuple = ()
-    """Items with a key, which may have one effect."""
+    """Items that may have only one effect."""
     undo_s: float = 0
 
 
@@ -156,6 +162,51 @@ def crowd(tool):
     return caller
 
 
+def chat_turn(tool, item, after_s=0):
+    """An exclusive run whose model asks for the item, in new words each time, until it reads of a success."""
+
+    async def caller(agent, told):
+        await asyncio.sleep(after_s)
+        messages = [{"role": "user", "content": item}]
+        loop = agent.open_loop(messages, turn=item)
+        with suppress(SupersededError):
+            for _ in range(4):
+                await loop.restore()
+                told.has_begun = True
+                if answers := [one["content"] for one in messages if str(one.get("content")).startswith("[[")]:
+                    told.effects.update(tuple(one) for text in answers for one in json.loads(text.splitlines()[0]))
+                    break
+                await asyncio.sleep(_THINKING_S)
+                name = uuid4().hex
+                call = {"name": tool, "arguments": json.dumps({"row": name, "item": item})}
+                messages.append({"role": "assistant", "tool_calls": [{"id": name, "function": call}]})
+                answer = await loop.call(**call, response_id=name, tool_call_id=name)
+                messages.append({"role": "tool", "tool_call_id": name, "content": answer})
+            await loop.end_turn()
+
+    return caller
+
+
+def edit_after(seconds):
+    """The user edits the first message, if a run has begun for it."""
+
+    async def caller(agent, told):
+        await asyncio.sleep(seconds)
+        if not told.has_begun:
+            return
+        told.taken_back.add("seat")
+        await agent.fence.rollback("chat", after_turn=None)
+
+    return caller
+
+
+async def turn_to_edit(agent, told):
+    """It is not sent again, because a run that begins after the Edit is a new request."""
+    if not told.is_sent:
+        told.is_sent = True
+        await chat_turn("book", "seat")(agent, told)
+
+
 _BOOK, _CHANGE = insisting("book", "seat", "seat"), insisting("change", "order", "address")
 _RIVAL = insisting("change", "order", "gift", "bob", after_s=0.5)
 _RACER = insisting("change", "order", "gift", "bob")
@@ -193,6 +244,13 @@ SCENES = {
     "transaction-slow": Scene(in_transaction(fails=False), {"hotel": ["slow"]}),
     "rollback": Scene(rolled_back),
     "rollback-in-flight": Scene(rollback_in_flight, {"car": ["slow"]}, second_rollback),
+    "resent-turn": Scene(chat_turn("book", "seat"), once=("seat",)),
+    "double-submit": Scene(chat_turn("book", "seat"), {}, chat_turn("book", "seat", 0.2), once=("seat",)),
+    "resent-in-tool": Scene(
+        chat_turn("bundle", "box"), {"box": ["busy"]}, chat_turn("bundle", "box", 1), once=("box",)
+    ),
+    "edit-while-thinking": Scene(turn_to_edit, {}, edit_after(0.2)),
+    "edit-in-tool": Scene(turn_to_edit, {"seat": ["busy"]}, edit_after(1)),
     "forgotten-key": Scene(over_two_days, {"payment": ["closed"]}, once=("payment",)),
     "forgotten-resource": Scene(after_forgetting, {"gift": ["lost"]}, retention_ms=HOUR_S * 1000),
 }

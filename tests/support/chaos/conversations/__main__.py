@@ -23,7 +23,7 @@ from tests.support.processes.verbs import ROOT
 from tests.support.servers.cluster import provide
 from tests.support.servers.fenced import fence
 
-_SHOWN = ("conversations", "kills", "interrupted turns", "rollbacks", "edits", "items with a person")
+_SHOWN = ("conversations", "kills", "interrupted turns", "rollbacks", "edits", "superseded runs", "items with a person")
 _SHOWN += ("mails", "made twice", "left undone")
 HEAD = (
     "| framework | log | mails in doubt | left out | " + " | ".join(_SHOWN) + " | wrong |",
@@ -64,7 +64,7 @@ def main() -> int:
     if given.write and (given.framework or given.log or given.without or given.in_doubt):
         parser.error("--write replaces the whole table, so it needs all runs")
     frameworks, logs = tuple(given.framework or FRAMEWORKS), given.log or ("file", "kafka")
-    plan = Plan(frameworks, given.conversations, given.seed, edit_share=0.5)
+    plan = Plan(frameworks, given.conversations, given.seed, edit_share=0.5, overlap_share=0.5)
     runs = []
     for framework, log in () if given.without else product(frameworks, logs):
         # Unless a mode is chosen, the mails are undone in doubt only in one more run on the first log.

@@ -20,7 +20,16 @@ from tests.support.chaos.conversations.shop import Shop
 from tests.support.processes.verbs import ROOT, environment
 
 FRAMEWORKS = ("langgraph", "pydantic-ai", "openai-agents")
-INGREDIENTS = ("resource", "durable before", "last undo", "restoring", "exclusive undo", "holds", "after_turn")
+INGREDIENTS = (
+    "resource",
+    "durable before",
+    "last undo",
+    "restoring",
+    "exclusive undo",
+    "holds",
+    "after_turn",
+    "exclusive run",
+)
 _NEIGHBOURS = 4
 """So many conversations share a shelf, and a permit."""
 _FEW, _MANY, _ROUND_TRIP_S = 40, 250, 0.35
@@ -47,6 +56,8 @@ class Plan:
     """A replica is killed each time that so many more turns have begun."""
     edit_share: float = 0
     """The share of the conversations with turn ids whose user edits the second message."""
+    overlap_share: float = 0
+    """The share of the conversations with turn ids whose runs are exclusive, and whose first message is sent twice."""
 
 
 @dataclass
@@ -75,6 +86,8 @@ class Director:
         self._has_link = asyncio.Event()
         self._numbers = count()
         self._told_a_person: list[dict] = []
+        self._rivals: list[asyncio.Task] = []
+        self._asked: dict[str, asyncio.Future] = {}
         self._kill_is_due = asyncio.Event()
 
     async def run(self) -> Result:
@@ -86,6 +99,7 @@ class Director:
         try:
             await self._until_both_live()
             transcripts = await self._converse_all()
+            await asyncio.gather(*self._rivals)
             killing.cancel()
             await self._until_all_is_undone()
             await asyncio.gather(*map(self._ask_for_news, range(len(transcripts)), transcripts))
@@ -148,7 +162,9 @@ class Director:
                 return tool, f"permit {number // _NEIGHBOURS}", item
             return tool, f"box {item}" if tool == "add_bundle" else row, item
 
-        await self._turn(framework, transcript, [wish(), wish()], chance)
+        overlaps = random.Random(f"{self._plan.seed} overlap {number}").random() < self._plan.overlap_share
+        transcript.is_exclusive = transcript.has_ids and overlaps
+        await self._turn(framework, transcript, [wish(), wish()], chance, is_sent_twice=transcript.is_exclusive)
         if transcript.has_ids and random.Random(f"{self._plan.seed} edit {number}").random() < self._plan.edit_share:
             await self._send_and_discard(framework, transcript, [wish(), wish()])
             await self._turn(framework, transcript, [wish()], chance)
@@ -188,12 +204,24 @@ class Director:
             self._kill_is_due.set()
         transcript.turns += 1
         ids = {"turn": transcript.turns, "after": transcript.stored_turn} if transcript.has_ids else {}
+        if transcript.is_exclusive and self._plan.without != "exclusive run":
+            ids["exclusive"] = True
         order = {"do": "turn", "framework": framework, "conversation": transcript.name, "ids": ids}
         return order | {"said": WISHES + json.dumps(wishes), "seed": str(self._plan.seed)}
 
-    async def _turn(self, framework: str, transcript: Transcript, wishes: list, chance: random.Random) -> None:
+    async def _turn(
+        self,
+        framework: str,
+        transcript: Transcript,
+        wishes: list,
+        chance: random.Random,
+        *,
+        is_sent_twice: bool = False,
+    ) -> None:
         transcript.mails += [item for tool, _, item in wishes if tool in MAIL_TOOLS]
         order = self._next_turn(framework, transcript, wishes)
+        if is_sent_twice:
+            await self._start_rival(order)
         for tries in range(_TRIES):
             with suppress(ConnectionError):
                 transcript.read = await self._order(tries=tries, **order)
@@ -203,6 +231,19 @@ class Director:
             if chance.random() < 0.15:  # the dead replica's requests may still be on their way
                 await self._roll_back(transcript)
         raise AssertionError(f"{transcript.name} never ends: {self._result.errors[-1:]}")
+
+    async def _start_rival(self, order: dict) -> None:
+        """The first of two submits. Returns when its model is asked. Its run goes on, and its reply is dropped."""
+
+        async def run() -> None:
+            with suppress(ConnectionError):
+                is_superseded = await self._order(**order | {"do": "rival_turn"})
+                self._result.counts["superseded runs"] += is_superseded
+
+        asked = self._asked[order["conversation"]] = asyncio.get_running_loop().create_future()
+        self._rivals.append(rival := asyncio.create_task(run()))
+        await asyncio.wait([asked, rival], return_when=asyncio.FIRST_COMPLETED)
+        self._result.counts["double submits"] += 1
 
     async def _roll_back(self, transcript: Transcript) -> None:
         self._result.counts["rollbacks"] += 1
@@ -270,6 +311,8 @@ class Director:
                 message = json.loads(line)
                 if "person" in message:
                     self._told_a_person.append(message["person"])
+                elif "asked" in message:
+                    self._asked.pop(message["asked"]).set_result(None)
                 elif "slot" in message:
                     slot, link = message["slot"], _Link(message["process"], writer)
                     self._links[slot] = link

@@ -9,6 +9,7 @@ import json
 import random
 import re
 from collections import Counter
+from collections.abc import Callable
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -28,12 +29,15 @@ class ToolCall(NamedTuple):
 class Model:
     """The model of one turn. `read` has the texts of the user and of the tools in its newest input."""
 
-    def __init__(self, seed: str) -> None:
+    def __init__(self, seed: str, on_first_request: Callable[[], object] = lambda: None) -> None:
+        self._on_first_request = on_first_request
         self._chance = random.Random(seed)
         self.read: list[str] = []
 
     def reply(self, texts: list[str], earlier: list[dict]) -> list[ToolCall]:
         """The next calls, or none at the end of the turn. `earlier`: the arguments of the calls in its input."""
+        if not self.read:
+            self._on_first_request()
         self.read = texts
         whole, tried = "\n".join(texts), [arguments.get("item") for arguments in earlier]
         if marks := Counter(_MARK.findall(whole)) - Counter(arguments.get("mark") for arguments in earlier):

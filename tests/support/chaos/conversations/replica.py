@@ -12,10 +12,11 @@ import json
 import os
 import sys
 import traceback
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-from epochfence.agents import Fence
+from epochfence.agents import Fence, SupersededError
 from epochfence.agents.recall import recall_tool
 from epochfence.calls import UnknownConversationError
 from epochfence.stories import Story
@@ -40,6 +41,11 @@ class Replica:
                 name: _module_of(name).Clerk(self._fence, of_the_model, self._folder, **options)
                 for name in setup["frameworks"]
             }
+            dropped = self._folder / "dropped"
+            dropped.mkdir(exist_ok=True)
+            self._rivals = {
+                name: _module_of(name).Clerk(self._fence, of_the_model, dropped, **options) for name in self._clerks
+            }
             self._say(slot=self._slot, process=os.getpid())
             while line := await orders.readline():
                 working.add(task := asyncio.create_task(self._obey(**json.loads(line))))
@@ -62,6 +68,15 @@ class Replica:
         model = Model(f"{seed} {said} {tries}")
         await self._clerks[framework].turn(conversation, said, model, ids, is_retry=tries > 0)
         return model.read
+
+    async def rival_turn(self, framework: str, conversation: str, said: str, seed: str, ids: dict) -> bool:
+        """A first turn whose history is not kept. Returns whether it was superseded."""
+        report = partial(asyncio.get_running_loop().call_soon_threadsafe, partial(self._say, asked=conversation))
+        try:
+            await self._rivals[framework].turn(conversation, said, Model(f"{seed} {said}", report), ids, is_retry=False)
+        except SupersededError:
+            return True
+        return False
 
     async def rollback(self, conversation: str, **options: int) -> str:
         if self._setup["without"] == "after_turn":
