@@ -68,6 +68,19 @@ async def test_the_three_buttons(shop):
     assert seats.taken == [5]
 
 
+@pytest.mark.parametrize("button", ["send", "edit"])
+@scene
+async def test_a_button_while_the_turn_runs(shop, button):
+    page, client, seats, _ = await opened(shop, "## The three buttons")
+    chat = page["Chat"](page["fence"], client, "trip")
+    first = asyncio.create_task(chat.send("a", "1"))
+    await asyncio.sleep(1)
+    reply = await (chat.send("a", "1") if button == "send" else chat.edit("a", "b", "2"))
+    assert (await first, reply) == (None, "Done.")
+    assert [int(request["content"]) for request, _ in chat.turns.values()] == seats.taken
+    assert len(seats.taken) == 1
+
+
 @scene
 async def test_a_history_that_the_provider_keeps(shop):
     page, client, seats, provider = await opened(shop, "## A history that the provider keeps")
