@@ -56,7 +56,7 @@ from epochfence.agents.history.turns import TurnIds
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope import call_sites
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls.exclusive_runs import SupersededError
+from epochfence.calls import exclusive_runs
 from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
 
@@ -89,8 +89,8 @@ class RunEndsError(FenceAwayError, GraphBubbleUp):
     pass."""
 
 
-class _RunSupersededError(SupersededError, GraphBubbleUp):
-    """SupersededError as such a signal."""
+class SupersededError(exclusive_runs.SupersededError, GraphBubbleUp):
+    """The core's SupersededError as such a signal."""
 
 
 class _BookmarkState(AgentState[Any]):
@@ -370,8 +370,8 @@ def _ending_the_run() -> Iterator[None]:
         yield
     except FenceAwayError as error:
         raise RunEndsError(str(error)) from error
-    except SupersededError as error:
-        raise _RunSupersededError(str(error)) from error
+    except exclusive_runs.SupersededError as error:
+        raise SupersededError(str(error)) from error
 
 
 # ---- a tool's call and its answer ------------------------------------------------------------------------------------

@@ -46,7 +46,8 @@ from epochfence.agents.history.provider_messages import object_in
 from epochfence.agents.history.turns import Turn, TurnIds, create_run
 from epochfence.agents.restoring import History, Restore
 from epochfence.agents.tool_options import FencedTool, tool_of
-from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
+from epochfence.calls import exclusive_runs
+from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback import TakenBack
 from epochfence.calls.turn_order import TurnId
 from epochfence.errors import UsageError, extra, must_be
@@ -81,8 +82,8 @@ class RunEndsError(FenceAwayError, _PassesThroughTools):
     outer model."""
 
 
-class _RunSupersededError(SupersededError, _PassesThroughTools):
-    """SupersededError as such an error."""
+class SupersededError(exclusive_runs.SupersededError, _PassesThroughTools):
+    """The core's SupersededError as such an error."""
 
 
 @contextmanager
@@ -91,8 +92,8 @@ def _ending_the_run() -> Iterator[None]:
         yield
     except FenceAwayError as error:
         raise RunEndsError(str(error)) from error
-    except SupersededError as error:
-        raise _RunSupersededError(str(error)) from error
+    except exclusive_runs.SupersededError as error:
+        raise SupersededError(str(error)) from error
 
 
 # ---- tools ----------------------------------------------------------------------------------------------------------

@@ -25,9 +25,10 @@ def find_run(thread: str | None, turn: str) -> ExclusiveRun | None:
         runtime = get_runtime()
     except (KeyError, RuntimeError):
         return None
-    if runtime is None or runtime.control is None:
+    control = getattr(runtime, "control", None)  # a plain Runnable has no runtime
+    if control is None:
         return None
-    key = (runtime.control, thread, turn)
+    key = (control, thread, turn)
     with _LOCK:
         run = _RUNS.get(key)
         if run is None:
