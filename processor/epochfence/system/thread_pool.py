@@ -15,17 +15,21 @@ import sys
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from functools import partial
-from queue import SimpleQueue
+from itertools import count
+from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")
 _Job: TypeAlias = "tuple[Future[Any], Callable[[], Any]]"
+_Inbox: TypeAlias = "SimpleQueue[_Job | None]"
 
+_MAX_IDLE_S = 5.0
 _SPARE_THREADS = 8 if sys.version_info[:2] == (3, 12) else 0
 
 
@@ -126,74 +130,115 @@ class ThreadPool(ThreadPoolExecutor):
     """A pool of daemon threads, which also takes work in an `atexit` handler.
 
     It inherits from ThreadPoolExecutor only because an event loop accepts no other as its default. With one
-    thread, the jobs run in their order. The threads end after `shutdown`, or when the pool is forgotten.
+    thread, the jobs run in their order. A job gets the thread that was busy last, so few threads hold thread-local
+    connections, and the others retire. The last thread ends after `shutdown`, or when the pool is forgotten.
     """
 
     def __init__(self, most_threads: int, name: str) -> None:
-        self._most_threads = most_threads
-        self._name = name
-        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
-        self._lock = threading.Lock()
-        self._idle = threading.Semaphore(0)
-        self._ended = threading.Semaphore(0)
-        self._started = 0
-        self._is_shut_down = False
-        weakref.finalize(self, self._jobs.put, None).atexit = False
+        self._workers = _Workers(most_threads, name)
+        weakref.finalize(self, self._workers.close).atexit = False
 
     def submit(
         self, work: Callable[Parameters, Value], /, *args: Parameters.args, **named: Parameters.kwargs
     ) -> "Future[Value]":
         """Run a function in a thread of the pool. Raises RuntimeError if the system gives none. Then it never runs."""
         future: Future[Value] = Future()
-        with self._lock:
-            if self._is_shut_down:
-                raise RuntimeError("cannot schedule new futures after shutdown")
-            if not self._idle.acquire(blocking=False) and self._started < self._most_threads:
-                self._start_thread()
-            self._jobs.put((future, partial(work, *args, **named)))
+        self._workers.assign((future, partial(work, *args, **named)))
         return future
-
-    def _start_thread(self) -> None:
-        try:
-            _process.start(partial(_serve, self._jobs, self._idle, self._ended), f"{self._name}_{self._started}")
-        except RuntimeError as error:
-            if not _is_at_exit(error) or not self._started:
-                raise
-        else:
-            self._started += 1
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Take no more jobs. Waiting jobs still run, also with `cancel_futures`."""
+        self._workers.shut_down(wait=wait)
+
+
+class _Workers:
+    """The threads of a pool, each with an inbox. They do not refer to the pool, so that it can be collected."""
+
+    def __init__(self, max_threads: int, name: str) -> None:
+        self._max_threads = max_threads
+        self._names = (f"{name}_{number}" for number in count())
+        self._lock = threading.Lock()
+        self._thread_ended = threading.Condition(self._lock)
+        self._alive: set[_Inbox] = set()
+        self._idle: list[_Inbox] = []
+        self._backlog: deque[_Job] = deque()
+        self._is_closed = False
+
+    def assign(self, job: _Job) -> None:
         with self._lock:
-            self._is_shut_down = True
-            self._jobs.put(None)
-            if wait:
-                waited_for = self._started
-                self._started = 0
+            if self._is_closed:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            if not self._idle and len(self._alive) < self._max_threads:
+                self._start_thread()
+            if self._idle:
+                self._idle.pop().put(job)
             else:
-                waited_for = 0
-        for _ in range(waited_for):
-            self._ended.acquire()
+                self._backlog.append(job)
+
+    def close(self) -> None:
+        """This takes no lock, because the garbage collector may call it in a thread that holds the lock."""
+        self._is_closed = True
+        for inbox in self._idle.copy():
+            inbox.put(None)
+
+    def shut_down(self, *, wait: bool) -> None:
+        with self._lock:
+            self.close()
+            while wait and self._alive:
+                self._thread_ended.wait()
+
+    def _start_thread(self) -> None:
+        inbox: _Inbox = SimpleQueue()
+        try:
+            _process.start(partial(self._serve, inbox), next(self._names))
+        except RuntimeError as error:
+            if not _is_at_exit(error) or not self._alive:
+                raise
+        else:
+            self._alive.add(inbox)
+            self._idle.append(inbox)
+
+    def _serve(self, inbox: _Inbox) -> None:
+        release = partial(self._release, inbox)
+        while (job := self._wait_for_job(inbox)) is not None:
+            _run(*job, release)
+            del job  # an idle thread must not keep the job's objects alive
+        with self._lock:
+            self._alive.discard(inbox)
+            self._thread_ended.notify_all()
+
+    def _wait_for_job(self, inbox: _Inbox) -> "_Job | None":
+        """None ends the thread. The last one never retires, because Python 3.12 starts no other at exit."""
+        with suppress(Empty):
+            return inbox.get(timeout=_MAX_IDLE_S)
+        with self._lock:
+            if inbox in self._idle and len(self._alive) > 1:
+                self._idle.remove(inbox)
+                self._alive.remove(inbox)
+                return None
+        return inbox.get()
+
+    def _release(self, inbox: _Inbox) -> None:
+        """Give a thread whose job has ended the next one, or mark it as idle."""
+        with self._lock:
+            if self._backlog:
+                inbox.put(self._backlog.popleft())
+                return
+            self._idle.append(inbox)
+            if self._is_closed:  # read after the append, so that either this or `close` ends the thread
+                inbox.put(None)
 
 
-def _serve(jobs: "SimpleQueue[_Job | None]", idle: threading.Semaphore, ended: threading.Semaphore) -> None:
-    while (job := jobs.get()) is not None:
-        _run(*job, idle)
-        del job  # an idle thread must not keep the job's objects alive
-    jobs.put(None)
-    ended.release()
-
-
-def _run(future: "Future[Any]", work: Callable[[], Any], idle: threading.Semaphore) -> None:
+def _run(future: "Future[Any]", work: Callable[[], Any], release: Callable[[], None]) -> None:
     if not future.set_running_or_notify_cancel():
-        idle.release()
+        release()
         return
     _process.running.add(future)
     try:
         tell = partial(future.set_result, work())
     except BaseException as error:  # noqa: BLE001 - the future raises it
         tell = partial(future.set_exception, error)
-    idle.release()  # before the result, so that the caller's next job needs no new thread
+    release()  # before the result, so that the caller's next job needs no new thread
     _process.running.discard(future)
     tell()
     del tell, future, work  # an error's traceback refers to this frame
