@@ -2,10 +2,11 @@
 
 import uuid
 from dataclasses import dataclass
+from itertools import pairwise, starmap
 
 import pytest
 
-from epochfence.testing.probing.changes import Change
+from epochfence.testing.probing.changes import Change, can_compare_amounts
 
 
 @dataclass
@@ -40,3 +41,20 @@ def test_only_one_effect_is_like_a_healthy_call(form, is_reset):
 
     healthy = [change(1), change(1)]
     assert [change(effects).is_like(healthy) for effects in (0, 1, 2)] == [False, True, False]
+
+
+SHOPS = {
+    "text ids": lambda stock, ids: {"stock": stock, "orders": {f"order {one}" for one in ids}},
+    "serial ids": lambda stock, ids: ([("lamp", stock)], ids),
+    "a quantity that cancels out": lambda stock, ids: {"stock": stock, "orders": [{"quantity": 1} for _ in ids]},
+    "one list": lambda stock, ids: [stock, *(f"order {one}" for one in ids)],
+}
+
+
+@pytest.mark.parametrize("form", SHOPS)
+def test_a_new_row_does_not_hide_a_doubled_decrement(form):
+    states = [SHOPS[form](stock, list(range(orders))) for orders, stock in enumerate((100, 99, 98, 97, 95))]
+    *healthy, single, doubled = starmap(Change.between, pairwise(states))
+    assert single.is_like(healthy)
+    assert not doubled.is_like(healthy)
+    assert can_compare_amounts(healthy) == (form != "serial ids")

@@ -81,6 +81,10 @@ NOT_REACHED = (
     "Not reached: drivers with I/O in C (such as psycopg, sqlite3, gRPC and uvloop), subprocesses, background threads "
     "and inner fenced calls"
 )
+VARYING_NUMBERS = (
+    "numbers such as ids differ between equal calls, so a counter that changes twice may go unnoticed: give a reset=, "
+    "or leave those numbers out of observe"
+)
 KEPT_SESSION = (
     "the connection to {} was not broken, because it outlives the call and its client may not reconnect. To probe it, "
     "let the tool connect for each call in this test"

@@ -5,7 +5,7 @@ Only what all healthy calls have in common is expected of another call.
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
 from functools import reduce
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 _NUMBER = re.compile(r"-?\d{1,15}(\.\d+)?")
 _DEEPEST = 12
+_Path = tuple[object, ...]
 
 
 class Change(NamedTuple):
@@ -24,21 +25,49 @@ class Change(NamedTuple):
     """Of the number of values: a second record shows here."""
     amount: Decimal
     """The growth of the sum of all numbers: a second increment shows here."""
+    steps: frozenset[tuple[_Path, Decimal]]
+    """The change of each number that has kept its place. In the sum, the numbers of a new record can hide it."""
 
     @classmethod
     def between(cls, before: Any, after: Any) -> "Change":
         """The change from one result of `observe` to another."""
         old = Counter(_values_in(before))
         new = Counter(_values_in(after))
-        return cls(new - old, new.total() - old.total(), round(_sum_of(new) - _sum_of(old), 6))
+        amount = round(_sum_of(new) - _sum_of(old), 6)
+        return cls(new - old, new.total() - old.total(), amount, frozenset(_list_steps(before, after)))
 
     def is_like(self, healthy: "Sequence[Change]") -> bool:
         """Whether this change has all that the changes of the healthy calls share."""
         growths = {change.growth for change in healthy}
         amounts = {change.amount for change in healthy}
         has_growth = len(growths) > 1 or self.growth in growths
-        has_amount = len(amounts) > 1 or self.amount in amounts or growths != {0} or amounts == {0}
-        return has_growth and has_amount and reduce(and_, (change.added for change in healthy)) <= self.added
+        has_amount = len(amounts) > 1 or self.amount in amounts or amounts == {0}
+        has_values = reduce(and_, (change.added for change in healthy)) <= self.added
+        has_steps = reduce(and_, (change.steps for change in healthy)) <= self.steps
+        return has_growth and has_amount and has_values and has_steps
+
+
+def can_compare_amounts(healthy: Sequence[Change]) -> bool:
+    """False if numbers such as serial ids differ between healthy calls. They may hide a second increment."""
+    return len({change.amount for change in healthy}) <= 1
+
+
+def _list_steps(before: Any, after: Any, path: _Path = ()) -> Iterator[tuple[_Path, Decimal]]:
+    """A place is a key, or a position in a sequence or an object whose size has not changed."""
+    if len(path) >= _DEEPEST or isinstance(before, Set | bytes | bytearray):
+        return
+    if isinstance(before, Mapping) and isinstance(after, Mapping):
+        for key in before.keys() & after.keys():
+            yield from _list_steps(before[key], after[key], (*path, key))
+        return
+    old_parts, new_parts = _parts_of(before), _parts_of(after)
+    if old_parts is None or new_parts is None:
+        old, new = str(before), str(after)
+        if old != new and _NUMBER.fullmatch(old) and _NUMBER.fullmatch(new):
+            yield path, round(Decimal(new) - Decimal(old), 6)
+    elif len(old_parts) == len(new_parts):
+        for position, (old_part, new_part) in enumerate(zip(old_parts, new_parts, strict=True)):
+            yield from _list_steps(old_part, new_part, (*path, position))
 
 
 def _sum_of(values: Counter[str]) -> Decimal:

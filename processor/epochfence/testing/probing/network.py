@@ -15,7 +15,7 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
-from epochfence.testing.probing.changes import Change
+from epochfence.testing.probing.changes import Change, can_compare_amounts
 from epochfence.testing.probing.exchanges import Exchange, Fault, Traffic
 from epochfence.testing.probing.scenarios import CannotRepeatError, undo_until_settled
 from epochfence.testing.probing.session import CheckFailedError, ProbeSession
@@ -97,6 +97,9 @@ class _NetworkFaults:
                 await self._play(Traffic(fault, exchange.number, spared=self._spared, ends_keep_alive=ends_keep_alive))
         if keeps_alive:
             await self._play_healthy()
+        is_restored = self._probe.has_reset or self._tool.undo is not None
+        if not is_restored and not can_compare_amounts(self._healthy):
+            self._probe.results.add_note(advice.VARYING_NUMBERS)
 
     async def _open_call(self) -> ProbedCall:
         probe = self._probe
