@@ -286,6 +286,11 @@ class Config(_TomlTable):
         """Whether the calls of any tool are finished."""
         return self.server.other_tools == "finish" or any(tool.in_doubt == "finish" for tool in self.tools.values())
 
+    @cached_property
+    def default_table(self) -> ToolConfig:
+        """The settings of a tool that is fenced only by `other_tools = "finish"`."""
+        return ToolConfig(in_doubt="finish", doubtful=self.server.doubtful)
+
     @field_validator("tools")
     @classmethod
     def _with_defaults(cls, tools: dict[str, ToolConfig], known: ValidationInfo) -> dict[str, ToolConfig]:

@@ -127,6 +127,18 @@ async def test_a_timeout_that_the_server_passes_on_is_undone_if_the_config_doubt
 
 
 @scene
+async def test_a_write_that_lands_after_the_servers_own_timeout_is_undone_by_default(world):
+    async def put(server, params):
+        await lands_after(3)(server, params)
+        return text("context deadline exceeded", isError=True)
+
+    async with world.held(DELETE) as fence:
+        await Client(fence, world.server(put=put)).call("put", key="k")
+        await asyncio.sleep(60)
+        assert (world.store, world.open_calls) == ({}, [])
+
+
+@scene
 async def test_a_client_that_cancels_and_calls_again_keeps_the_second_effect(world):
     async with world.held(DELETE) as fence:
         client = Client(fence, world.server())

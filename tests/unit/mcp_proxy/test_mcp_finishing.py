@@ -357,6 +357,27 @@ async def test_a_timeout_that_a_bridge_passes_on_is_not_recorded_as_a_failure(wo
         assert world.open_calls == [Status.ESCALATED]
 
 
+@pytest.mark.parametrize(
+    ("setting", "error", "is_in_doubt"),
+    [
+        ("", "the wait has timed out", True),
+        ("", "login timed out: this key exists", False),
+        ("", "no quorum", False),
+        ('doubtful = "quorum"\n', "no quorum", True),
+    ],
+)
+@scene
+async def test_the_errors_of_a_tool_without_a_table(world, setting, error, is_in_doubt):
+    async def put(server, params):
+        return text(error, isError=True)
+
+    async with world.held(setting + NO_CONFIG) as fence:
+        answer, *notes = await ImpatientClient(fence, StoreServer({}, put=put)).read("put", key="login timed out")
+        await asyncio.sleep(10)
+        assert (answer, bool(notes)) == (error, is_in_doubt)
+        assert world.open_calls == ([Status.ESCALATED] if is_in_doubt else [])
+
+
 @scene
 async def test_an_error_that_leaves_a_doubt_reaches_the_client_and_its_retry_is_warned(world):
     error = {"code": -32603, "message": "fetch failed"}

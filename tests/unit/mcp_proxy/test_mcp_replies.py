@@ -84,3 +84,47 @@ def test_a_normal_answer_may_be_a_refusal() -> None:
     answer = ServerAnswer({"result": {"content": [{"type": "text", "text": "Error: it exists"}]}}, b"")
     assert had_no_effect(answer, ToolConfig(refused="^Error"))
     assert not had_no_effect(answer, ToolConfig())
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "The wait for the machine timed out",
+        "Error: timeout",
+        "Command timeout after 5s",
+        "timeout of 5000ms exceeded",
+        "httpx.ReadTimeout",
+        "TimeoutError()",
+        "read ETIMEDOUT",
+        "4 DEADLINE_EXCEEDED",
+        "API error: Gateway Time-out",
+        "Request failed with status code 504",
+        "The job did not finish within 30 seconds",
+        "Error executing tool create: ",
+        pytest.param("output\n" * 2000 + "timed out", id="after long output"),
+    ],
+)
+def test_a_servers_own_timeout_is_in_doubt_unless_it_is_declared_harmless(error: str) -> None:
+    for answer in (as_result(error), as_error(error)):
+        assert not had_no_effect(answer, ToolConfig(), arguments={"timeout": 5, "label": "timed out"})
+        assert not had_no_effect(answer, ToolConfig(doubtful="another error"))
+        assert had_no_effect(answer, ToolConfig(harmless=".*"))
+
+
+@pytest.mark.parametrize(
+    ("error", "argument"),
+    [
+        ("ENOENT: no such file '/work/timeout/a.txt'", "a.txt"),
+        ("cannot open timeout.txt", ""),
+        ("no match for:\nraise TimeoutError('timed out')", "raise TimeoutError('timed out')"),
+        ("label 'timed out' exists", "timed out"),
+        ("cannot rename '/work/timed-out'", "timed-out"),
+        ("Entity with name Request timeout not found", "Request timeout"),
+        ("no such column: timeout", "UPDATE jobs SET timeout = 1"),
+        ("timeout must be positive", ""),
+        ("Invalid value for timeout", ""),
+        ("issue 504 not found", ""),
+    ],
+)
+def test_an_ordinary_error_may_mention_a_timeout(error: str, argument: str) -> None:
+    assert had_no_effect(as_result(error), ToolConfig(), arguments={"edits": [{"text": argument}]})

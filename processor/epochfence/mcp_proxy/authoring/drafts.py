@@ -39,8 +39,8 @@ _EARLIER_COMMENTS = (
     "# A guess, and not active: if a call is given up, a person is asked. Try it with a thing that you can spare:",
 )
 _DOUBTFUL = (
-    "# An error of the server counts as a call without an effect. If it passes on the timeouts of a service, add:\n"
-    '# doubtful = "(?i)timed out|gateway"'
+    "# An error other than a timeout counts as a call without an effect. If the server passes on lost requests, add:\n"
+    '# doubtful = "(?i)fetch failed|bad gateway"'
 )
 _OBSERVE = "# Use the tool once under `epochfence mcp serve --observe FILE`, and check again."
 _OUR_COMMENT = re.compile(

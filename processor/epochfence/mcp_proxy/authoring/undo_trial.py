@@ -397,7 +397,7 @@ class Trial:
         if error_of(answer) is None:
             values["result"] = answer.result
             await self._find_old_value(values["arguments"], values)
-        if had_no_effect(answer, self.fenced):
+        if had_no_effect(answer, self.fenced, arguments=arguments):
             self._tell("the server refuses, so no undo runs")
         else:
             try:

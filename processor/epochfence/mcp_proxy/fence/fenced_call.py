@@ -119,7 +119,7 @@ class ProxiedCall(ABC):
             raise NoEffect(self.payload)
         if error is not None:
             may_still_land = "error" in self.answer.message or matches(self.tool.doubtful, error, if_slow=True)
-            self.sent.has_ended = not may_still_land
+            self.sent.has_ended = not may_still_land and not server_errors.is_timeout(self.answer, self.arguments)
             raise ToolError
         self.payload = await bodies.for_log(stored.result)
         return self.payload
@@ -133,7 +133,9 @@ class ProxiedCall(ABC):
     @property
     def had_no_effect(self) -> bool:
         """Whether the server has answered that the call did nothing."""
-        return self.answer is not None and server_errors.had_no_effect(self.answer, self.tool, self.name)
+        if self.answer is None:
+            return False
+        return server_errors.had_no_effect(self.answer, self.tool, self.name, self.arguments)
 
     @property
     def has_succeeded(self) -> bool:

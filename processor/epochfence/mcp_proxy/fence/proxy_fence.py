@@ -252,7 +252,7 @@ class ProxyFence(SessionFence):
 
     def _tools_of(self, config: Config) -> dict[str, PausingTool]:
         """The fenced tools for the core, by their names in the log: those of the config, and those without a table."""
-        tables = dict.fromkeys(self._other_tools, unconfigured_tools.FINISHED) | config.tools
+        tables = dict.fromkeys(self._other_tools, config.default_table) | config.tools
         tools = [self._tool(config, name, table) for name, table in tables.items()]
         return {tool.name: tool for tool in tools}
 
@@ -316,7 +316,7 @@ class ProxyFence(SessionFence):
 
     def _new_call(self, session: Session, request: Message, line: bytes) -> ProxiedCall:
         """The object for a request, by its tool's `in_doubt`. A finishing call joins the line."""
-        table = self.config.tools.get(request["params"]["name"], unconfigured_tools.FINISHED)
+        table = self.config.tools.get(request["params"]["name"], self.config.default_table)
         if table.in_doubt == "undo":
             return UndoableCall(session, request, line, table, self.config.server, lambda: self._calls)
         place_in_line = self._order.line_up(session)

@@ -3,6 +3,7 @@
 import re
 
 from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.fence.server_timeouts import reports_timeout
 from epochfence.mcp_proxy.json_paths import text_of
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
@@ -27,20 +28,27 @@ _LOST = re.compile(
 
 
 def error_of(answer: ServerAnswer) -> str | None:
-    """The text of the tool's error, or None if it succeeded."""
+    """The beginning of the tool's error, or None if it succeeded."""
+    error = _read_error(answer)
+    return None if error is None else error[:EXCERPT_CHARACTERS]
+
+
+def _read_error(answer: ServerAnswer) -> str | None:
     error = answer.message.get("error")
     if error is not None:
-        return str(error.get("message") if isinstance(error, dict) else error)[:EXCERPT_CHARACTERS]
-    if not answer.result.get("isError"):
-        return None
-    return text_of(answer.result)[:EXCERPT_CHARACTERS]
+        return str(error.get("message") if isinstance(error, dict) else error)
+    return text_of(answer.result) if answer.result.get("isError") else None
 
 
-def had_no_effect(answer: ServerAnswer, tool: ToolConfig, name: str | None = None) -> bool:
+def is_timeout(answer: ServerAnswer, arguments: object = None) -> bool:
+    """Whether the server reports that it has stopped waiting for the work of the call with these arguments."""
+    return reports_timeout(_read_error(answer) or "", arguments)
+
+
+def had_no_effect(answer: ServerAnswer, tool: ToolConfig, name: str | None = None, arguments: object = None) -> bool:
     """Whether an answer means that the call did nothing.
 
-    An error is the server's own answer, and the call did nothing. There are two exceptions: the request may have been
-    lost on its way, or the config says that the effect is in doubt after this error.
+    An error means that, unless it reports a lost request or a timeout. `doubtful` and `harmless` overrule this default.
     """
     if answer.result.get("resultType") == "input_required":
         return True
@@ -52,7 +60,7 @@ def had_no_effect(answer: ServerAnswer, tool: ToolConfig, name: str | None = Non
     if answer.is_lost or matches(tool.doubtful, error, if_slow=True):
         return False
     if tool.harmless is None:
-        return not is_lost(answer)
+        return not is_lost(answer) and not is_timeout(answer, arguments)
     return matches(tool.harmless, error)
 
 

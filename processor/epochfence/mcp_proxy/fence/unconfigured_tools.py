@@ -11,7 +11,6 @@ from pathlib import Path
 
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
-from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.asyncio_compat import timeout
@@ -19,8 +18,6 @@ from epochfence.system.files import replace_file
 
 log = Log()
 
-FINISHED = ToolConfig(in_doubt="finish")
-"""The table that each of these tools has."""
 _NAME = re.compile(r"[^\x00-\x1f\ud800-\udfff]{1,200}")
 """The log can hold these names. A call with another name passes through, and its server refuses it."""
 _MOST_NAMES = 10_000

@@ -1,0 +1,78 @@
+"""Recognises an error by which a server reports its own timeout. The work that it waited for may have gone on.
+
+MCP has no code for this, so the text decides, and a match only adds doubt. Ordinary errors often quote the request, as
+in "cannot open timeout.txt", and such quotations do not count.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+_EDGE_CHARACTERS = 2_000
+"""A long error has a program's output or a traceback in its middle."""
+_MAX_QUOTATIONS = 100
+_PHRASE = re.compile(
+    r"\btimed[ _-]?out\b|\bE(SOCKET)?TIMEDOUT\b|deadline[ _]?(exceeded|has elapsed)|timeout ?(error|exception|expired)"
+    r"|\b(read|write|request|gateway|operation|command|execution|connection|i/o) ?time-?out\b(?! must| should)"
+    r"|\btime-?out (after|while|waiting|reached|occurred)\b|\bdue to (a )?time-?out"
+    r"|\b(time-?out|time limit) (\S+ ){0,4}exceeded|\bexceeded (\S+ ){0,4}(time-?out|time limit)"
+    r"|\b(not|n't) (respond|answer|finish|complete) (within|in time)|\bno (response|answer) (within|after)"
+    r"|\btook too long|\b(http|status|code|error)\W{1,3}(408|504)\b",
+    re.IGNORECASE,
+)
+_WORD = re.compile(r"time-?out", re.IGNORECASE)
+_BARE_WORD = re.compile(r"(?<![/\\.-])time-?out(?![\w/\\=-]|\.\w)", re.IGNORECASE)
+_ABOUT_A_SETTING = re.compile(
+    r"\b(invalid|missing|unknown|unexpected|unrecognized|required)\W+(\w+\W+){0,2}\w*timeout"
+    r"|timeout\W+(\w+ )?(must|should|cannot|expected|is (not|required|a required|too|out of)|field required)",
+    re.IGNORECASE,
+)
+_NO_MESSAGE = re.compile(r"Error (executing|calling) tool \S+:\s*")
+"""Python servers append the exception's message, and the timeouts of asyncio and httpx have none."""
+
+
+def reports_timeout(error: str, arguments: Any = None) -> bool:
+    """Whether the text of an error says that the server has stopped waiting. `arguments` are those of the request."""
+    if _NO_MESSAGE.fullmatch(error):
+        return True
+    if not _mentions_timeout(_trim(error)):
+        return False
+    quotable = {text for text in _list_strings(arguments) if _mentions_timeout(_trim(text))}
+    for text in sorted(quotable, key=len, reverse=True)[:_MAX_QUOTATIONS]:
+        error = _remove_quotation(error, text)
+    error = _trim(error)
+    if _PHRASE.search(error):
+        return True
+    # The word alone may name a setting, or a column of the request's SQL.
+    is_in_request = any(map(_WORD.search, quotable))
+    return not is_in_request and not _ABOUT_A_SETTING.search(error) and _BARE_WORD.search(error) is not None
+
+
+def _mentions_timeout(text: str) -> bool:
+    return bool(_WORD.search(text) or _PHRASE.search(text))
+
+
+def _remove_quotation(error: str, text: str) -> str:
+    """An argument that is just "timed out" could erase the server's own words, so it must be used as a name."""
+    if _PHRASE.fullmatch(text) or _WORD.fullmatch(text):
+        name = re.escape(text)
+        return re.sub(rf"['`/]{name}['`/]|{name}\"? (not found|does not exist|already exists)", " ", error)
+    return error.replace(text, " ")
+
+
+def _trim(text: str) -> str:
+    if len(text) <= 2 * _EDGE_CHARACTERS:
+        return text
+    return f"{text[:_EDGE_CHARACTERS]}\n{text[-_EDGE_CHARACTERS:]}"
+
+
+def _list_strings(arguments: Any) -> Iterator[str]:
+    pending = [arguments]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, str):
+            yield value
+        elif isinstance(value, dict):
+            pending += value.values()
+        elif isinstance(value, list):
+            pending += value
