@@ -20,8 +20,10 @@ from epochfence.agents.tool_options import (
     Undo,
     tool_of,
 )
+from epochfence.agents.undo_signature import check_callback
 from epochfence.calls.tools import SETTLE_MS, InDoubt, require_in_doubt
 from epochfence.clients.returned_work import run_to_end
+from epochfence.clients.tool_errors.authorship import note_declaring_package
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, error_tests
 from epochfence.compat.agents.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
@@ -134,6 +136,7 @@ def fenced(
     timeout_ms = _ms("timeout", timeout)
     settle_ms = _ms("settle", settle)
     max_timeout_ms = None if max_timeout is None else _ms("max_timeout", max_timeout)
+    note_declaring_package()
     declared = error_tests(no_effect)
     hidden = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     earlier_names = _earlier_names(was)
@@ -269,6 +272,8 @@ def _behind_the_fence(tool: FencedTool) -> Any:
     if unknown:
         raise UsageError(f"unlogged names {min(unknown)!r}, and {function.__name__} has no such parameter")
     check_against_parameters(tool)
+    check_callback(tool, "undo", tool.undo)
+    check_callback(tool, "lookup", tool.lookup)
     if inspect.iscoroutinefunction(function):
 
         @wraps(function)

@@ -19,6 +19,7 @@ from importlib import import_module
 from typing import Any
 
 from epochfence.agents.tool_options import FencedTool, Undo, tool_of
+from epochfence.agents.undo_signature import check_callback
 from epochfence.clients.function_runner import call_function
 from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
@@ -67,11 +68,15 @@ class FenceOptions:
 
     declared: FencedTool
     wrap: Callable[[FencedTool], Any]
+    own_lookup: Callable[..., object] | None = None
+    """The author's function, if `declared` has a wrapper around it."""
 
     def fence(self, function: Callable[..., Any]) -> Any:
         """The function behind the fence, with all options."""
         no_effect = (*self.declared.no_effect, ToolRefusedError)
-        return self.wrap(replace(self.declared, function=function, no_effect=no_effect, fences=[], warned=set()))
+        tool = replace(self.declared, function=function, no_effect=no_effect, fences=[], warned=set())
+        check_callback(tool, "lookup", self.own_lookup)
+        return self.wrap(tool)
 
     def with_answers_of_lookup(self, as_answer: Callable[[Any], Any]) -> "FenceOptions":
         """The options for a tool whose answers have a fixed form. `as_answer` gives that form to a lookup's value."""
@@ -86,7 +91,7 @@ class FenceOptions:
             self.declared.require_answer(found)
             return as_answer(found)
 
-        return replace(self, declared=replace(self.declared, lookup=lookup))
+        return replace(self, declared=replace(self.declared, lookup=lookup), own_lookup=own_lookup)
 
 
 def is_tool_object(given: object) -> bool:

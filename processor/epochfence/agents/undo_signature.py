@@ -1,0 +1,140 @@
+"""Finds an undo or a lookup that expects a value such as a seat number, although it gets an `Undo`.
+
+Such a function finds nothing and returns, so its call would count as undone or absent. It is refused if its annotation
+rules out an `Undo`. But Python does not enforce annotations, so one that may work regardless only gets a warning. So
+does one whose parameter merely has the name of one of the tool's.
+"""
+
+import dis
+import inspect
+import typing
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import fields
+from functools import partial
+from itertools import pairwise
+from types import CodeType, FunctionType, SimpleNamespace, UnionType
+from typing import Any
+
+from epochfence.agents.tool_options import NOT_SAID, FencedTool, Undo
+from epochfence.errors import UsageError
+from epochfence.system.annotations import signature_of
+
+_UNDO_FIELDS = frozenset(("uuid", *(field.name for field in fields(Undo))))
+_SIGNS_OF_AN_UNDO = frozenset(("Undo", "args", "uuid", "vars", "asdict"))
+_NAMES_FOR_AN_UNDO = ("undo", "u", "call", "context", "ctx")
+_VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+
+
+def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] | None) -> None:
+    """Apply the rule of this module to the function in `undo` or `lookup`. Raises UsageError."""
+    if callback is None or callback is NOT_SAID:
+        return
+    try:
+        parameter = next(iter(signature_of(callback).parameters.values()))
+    except ValueError:  # some functions in C have no signature
+        return
+    function = _find_function(callback)
+    if function is None:
+        return
+    name = parameter.name
+    annotation = _resolve_annotation(parameter, function)
+    tool_parameters = [each.name for each in tool.signature.parameters.values() if each.kind not in _VARIADIC]
+    is_ruled_out = _rules_out_undo(annotation)
+    has_suspect_name = name in tool_parameters and Undo not in (annotation, *typing.get_args(annotation))
+
+    # A function that reads `order.uuid` works, unless both signs say that it means the tool's own order.
+    signs = (is_ruled_out, has_suspect_name)
+    means_tools_value = all(signs) and name in function.__code__.co_varnames
+    if not any(signs) or (_reads_undo(function) and not means_tools_value):
+        return
+    problem = f"the function in {option}= gets an Undo, but its parameter {name} seems to expect another value"
+    fix = _format_fix(option, callback, name, tool_parameters)
+    is_named_as_undo = name in _NAMES_FOR_AN_UNDO and not has_suspect_name
+    if is_ruled_out and not is_named_as_undo and not _may_work(callback, function, name):
+        raise UsageError(f"{tool.name}: {problem} ({inspect.formatannotation(annotation)}): {fix}")
+    if is_ruled_out or _depends_on(function, name):
+        tool.warn_once(problem, what_to_do=fix)
+
+
+def _format_fix(option: str, callback: object, name: str, tool_parameters: list[str]) -> str:
+    callee = getattr(callback, "__name__", "")
+    callee = callee if callee.isidentifier() else "function"
+    value = f'undo.args["{name}"]' if name in tool_parameters else "undo.uuid"
+    others = "" if name in tool_parameters else ", or pass it a part of undo.args"
+    return f"write {option}=lambda undo: {callee}({value}){others}. If it does take the Undo, annotate it so"
+
+
+def _find_function(callback: Any) -> FunctionType | None:
+    """The Python function behind a partial, a fenced tool, a method or a callable object."""
+    while isinstance(callback, partial):
+        callback = callback.func
+    if not inspect.isroutine(callback):
+        callback = type(callback).__call__
+    function = getattr(callback, "__func__", callback)
+    if not isinstance(function, FunctionType):
+        return None
+    fenced_tool = getattr(function, "__fenced__", None)
+    if fenced_tool is not None and fenced_tool.function is getattr(function, "__wrapped__", None):
+        return _find_function(fenced_tool.function)
+    return function
+
+
+def _resolve_annotation(parameter: inspect.Parameter, function: FunctionType) -> Any:
+    if parameter.annotation is not parameter.empty:
+        with suppress(Exception):  # such as a name that is imported only for type checkers
+            holder = SimpleNamespace(__annotations__={"value": parameter.annotation})
+            return typing.get_type_hints(holder, inspect.unwrap(function).__globals__)["value"]
+    return Any
+
+
+def _rules_out_undo(annotation: Any) -> bool:
+    origin = typing.get_origin(annotation) or annotation
+    if origin in (typing.Union, UnionType):
+        return all(map(_rules_out_undo, typing.get_args(annotation)))
+    if isinstance(annotation, typing.NewType):
+        return _rules_out_undo(annotation.__supertype__)
+    if origin is typing.Literal or typing.is_typeddict(origin):
+        return True
+    if origin is Any or not isinstance(origin, type) or getattr(origin, "_is_protocol", False):
+        return False
+    return not issubclass(Undo, origin) and not issubclass(origin, Undo)
+
+
+def _may_work(callback: object, function: FunctionType, name: str) -> bool:
+    """Whether a decorator may convert the Undo, the function ignores it, or it or a helper reads the Undo's fields."""
+    if hasattr(function, "__wrapped__") or not _depends_on(function, name):
+        return True
+    names = function.__code__.co_names
+    if not _SIGNS_OF_AN_UNDO.isdisjoint(names):
+        return True
+    owner = getattr(callback, "__self__", callback)
+    referenced = [inspect.getattr_static(owner, each, function.__globals__.get(each)) for each in names]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # the variable is assigned later
+            referenced.append(cell.cell_contents)
+    return any(_reads_undo(each) for each in (function, *referenced) if type(each) is FunctionType)
+
+
+def _depends_on(function: FunctionType, name: str) -> bool:
+    return hasattr(function, "__wrapped__") or any(variable == name for variable, _ in _list_reads(function.__code__))
+
+
+def _reads_undo(function: FunctionType) -> bool:
+    """Whether the function has an expression such as `call.args` on one of its parameters."""
+    code = function.__code__
+    parameters = set(code.co_varnames[: code.co_argcount]) - {"self", "cls"}
+    return any(variable in parameters and field in _UNDO_FIELDS for variable, field in _list_reads(code))
+
+
+def _list_reads(code: CodeType) -> Iterator[tuple[str, str]]:
+    """Each read of a variable, with the name that follows it in `call.args` or `getattr(call, "args")`."""
+    for instruction, following in pairwise(dis.get_instructions(code)):
+        if "LOAD_FAST" in instruction.opname or instruction.opname == "LOAD_DEREF":
+            # Since Python 3.13, one instruction may load two variables.
+            *earlier, last = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
+            yield from ((variable, "") for variable in earlier)
+            yield last, str(following.argval) if following.opname in ("LOAD_ATTR", "LOAD_CONST") else ""
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _list_reads(constant)
