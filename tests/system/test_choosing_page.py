@@ -22,7 +22,7 @@ def call(serve, monkeypatch, tmp_path):
         with fence.step(conversation, step=1, tool_call_id="a"):
             return page[name](*args)
 
-    tools = [page[name] for name in ("report", "order_pickup", "print_labels")]
+    tools = [page[name] for name in ("report", "order_pickup", "print_labels", "collect_from")]
     try:
         with page["client"], Fence.start(tools, connection=f"file:{tmp_path}/log") as fence:
             yield in_step
@@ -62,3 +62,12 @@ def test_a_failed_poll_finds_the_same_job(serve, call, fault):
         call("rejected", "print_labels", 1000)
     assert raised.typename == "RejectedError"
     assert (call("accepted", "print_labels", 3)["status"], len(jobs)) == ("done", 1)
+
+
+def test_a_rate_limit_on_the_first_read_has_no_effect_and_a_lost_write_is_in_doubt(serve, call):
+    serve(answer(429, {}), answer(200, {"address": "Main Street 1"}), answer(504, {}))
+    with pytest.raises(Exception, match="could not be read") as raised:
+        call("limited", "collect_from", 1)
+    assert raised.typename == "NotSentError"
+    with pytest.raises(NotDone):
+        call("lost", "collect_from", 1)

@@ -491,6 +491,7 @@ class FencedCall:
             if isinstance(error, self._asks):
                 raise NoEffect({"asks": True}) from error
             if self.tool.declared_errors.covers(error):
+                self.tool.declared_errors.warn_if_unchecked(error)
                 raise self.refusal_for(error) from error
             self.tool.declared_errors.advise_on(error)
             raise

@@ -59,6 +59,7 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
         answer_if_too_large=TOO_LARGE,
         max_attempts=tool.max_attempts,
         settles_after_answer=tool.has_settle and tool.settle_ms > 0,
+        trusts_own_status=tool.declared_errors.has_is_refusal,
     )
 
 

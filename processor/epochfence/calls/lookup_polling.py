@@ -9,6 +9,7 @@ from epochfence.clients.cluster_retries import pauses_s
 from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.clients.tool_errors.table import ErrorKind
 from epochfence.errors import UsageError
 from epochfence.logger import Log
@@ -44,7 +45,9 @@ async def poll_lookup(
                 except NoAnswer:
                     return None
                 except Exception as error:  # noqa: BLE001 - the user's function
-                    log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__)
+                    log.warning(
+                        "a lookup has failed", call_id=effect.call_id, error=type(error).__name__, **locate_error(error)
+                    )
                     if not may_show_later and _is_lasting(error):
                         return None
                 await asyncio.sleep(min(next(pauses), _LONGEST_PAUSE_S, tool.timeout_ms / 10_000))

@@ -83,6 +83,7 @@ class Tool:
     - `answer_if_too_large`: is stored in place of an answer that the log would refuse. Without it, the call is undone.
     - `max_attempts`: the most starts of the tool for one call. None: only time limits them.
     - `settles_after_answer`: the effect may follow a late answer, so the last undo still waits for `settle_ms`.
+    - `trusts_own_status`: the tool declares `is_refusal`, so a status on its author's exception can end the retries.
     """
 
     name: str
@@ -100,6 +101,7 @@ class Tool:
     answer_if_too_large: bytes | None = None
     max_attempts: int | None = None
     settles_after_answer: bool = False
+    trusts_own_status: bool = False
 
     def __post_init__(self) -> None:
         if not self.name:

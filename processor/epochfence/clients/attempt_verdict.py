@@ -17,7 +17,7 @@ The kind of an error only chooses between the last two rows, and shortens the wa
 from enum import Enum, auto
 from http import HTTPStatus
 
-from epochfence.clients.tool_errors.classification import classify, is_refusal
+from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.table import ErrorKind
 
 _WRITES = ("POST", "PUT", "PATCH", "DELETE")
@@ -38,13 +38,15 @@ class AttemptVerdict(Enum):
         return self in (AttemptVerdict.REFUSED, AttemptVerdict.IN_DOUBT)
 
 
-def verdict_of(error: BaseException | None, *, is_declared: bool, follows_doubt: bool = False) -> AttemptVerdict:
+def verdict_of(
+    error: BaseException | None, *, is_declared: bool, follows_doubt: bool = False, trusts_own_status: bool = False
+) -> AttemptVerdict:
     """Apply the table. `error` is None if the tool has returned, or its lookup has found the answer."""
     if error is None:
         return AttemptVerdict.SUCCESS
     if is_declared and not follows_doubt:
         return AttemptVerdict.NO_EFFECT
-    classified = classify(error)
+    classified = classify(error, trusts_own_status=trusts_own_status)
     may_be_own_key = follows_doubt and classified.is_conflict
     if classified.kind is ErrorKind.REFUSED and not may_be_own_key:
         return AttemptVerdict.REFUSED
@@ -53,7 +55,7 @@ def verdict_of(error: BaseException | None, *, is_declared: bool, follows_doubt:
 
 def may_show_later(error: BaseException, *, follows_doubt: bool) -> bool:
     """Whether a lookup that finds nothing is polled for `settle`. After a refusal no request is on its way."""
-    return follows_doubt or not is_refusal(error) or may_be_lagging_read(error)
+    return follows_doubt or not classify(error).is_refusal or may_be_lagging_read(error)
 
 
 def may_be_lagging_read(error: BaseException) -> bool:

@@ -7,13 +7,11 @@ work.
 
 import asyncio
 import inspect
-import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.clients.attempt_verdict import AttemptVerdict, verdict_of
@@ -21,7 +19,7 @@ from epochfence.clients.bodies import Body, NoBodyError, as_bytes, as_payload
 from epochfence.clients.returned_work import run_to_end
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
-from epochfence.clients.tool_errors.messages import is_withheld, logged_detail, reason_of
+from epochfence.clients.tool_errors.messages import is_withheld, locate_error, logged_detail, reason_of
 from epochfence.errors import ClusterError, MisplacedError, PortableError
 from epochfence.logger import Log
 from epochfence.protocol.conventions.remarks import ERROR
@@ -108,6 +106,8 @@ async def run_tool(
         return FunctionOutcome(Outcome.SUCCESS, end.payload or b"")
     assert end.error is not None
     if verdict is AttemptVerdict.NO_EFFECT:
+        if no_effect is not None and is_covered:
+            no_effect.warn_if_unchecked(end.error)
         return FunctionOutcome(Outcome.FAILURE, _payload_of_refusal(end.error, messages=messages))
     if no_effect is not None:
         no_effect.advise_on(end.error)
@@ -149,14 +149,12 @@ def warn_of_outcome(subject: str, tool: str, call_id: str, error: BaseException)
         log.warning(message, tool=tool, call_id=call_id, why=str(error))
         return f"no body: {error.given}"
     kind = type(error).__name__
-    frame, line = list(traceback.walk_tb(error.__traceback__))[-1]
-    place = f"{Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name}"
     if isinstance(error, MisplacedError):
         details = {"why": str(error)}
     else:
         details = {}
     message = f"{subject} raised, so its outcome is unknown"
-    log.warning(message, tool=tool, call_id=call_id, error=kind, at=place, **details)
+    log.warning(message, tool=tool, call_id=call_id, error=kind, **locate_error(error), **details)
     return f"{ERROR}{kind}"
 
 

@@ -5,6 +5,7 @@ import sys
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum
+from http import HTTPStatus
 from importlib import import_module
 
 import httpx
@@ -12,6 +13,7 @@ import pytest
 from starlette.exceptions import HTTPException
 
 from epochfence.agents.values.stored_errors import rebuilt_error, stored_error, text_for_model
+from epochfence.clients.attempt_verdict import AttemptVerdict, verdict_of
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
@@ -36,6 +38,13 @@ def timeout_of(method):
     return httpx.ReadTimeout("", request=httpx.Request(method, "http://127.0.0.1"))
 
 
+def build_sdk_error(**fields):
+    """An error of an installed package that the table does not list."""
+    error = type("SdkError", (Exception,), {"__module__": "starlette"})()
+    vars(error).update(fields)
+    return error
+
+
 def is_believed(error):
     return NoEffectDeclaration("tool", (type(error),)).covers(error)
 
@@ -43,11 +52,76 @@ def is_believed(error):
 def test_a_deliberate_exception_is_believed_whatever_its_cause():
     from pydantic_ai import ModelRetry
 
-    for error in (ModelRetry("ask the user"), HTTPException(503), ApiError(503), ValueError()):
-        assert is_believed(on_purpose(error, timeout_of("GET")))
-        assert is_believed(on_purpose(error, timeout_of("POST"))) == (type(error) is not ValueError)
+    for error in (ModelRetry("ask the user"), HTTPException(503), ApiError(503)):
+        assert is_believed(on_purpose(error, timeout_of("POST")))
     refusal = raised_by(raise_status, 404, "no such name")
     assert text_for_model(on_purpose(ModelRetry("ask the user"), refusal)) == "ask the user (HTTP 404: no such name)"
+
+
+@pytest.mark.parametrize("declared", [ValueError, Exception])
+@pytest.mark.parametrize("raised", [ValueError, type("OrderError", (ValueError,), {})])
+def test_a_built_in_class_covers_no_lost_request(declared, raised):
+    covers = NoEffectDeclaration("tool", (declared,)).covers
+    for lost in (timeout_of("GET"), timeout_of("POST"), ConnectionResetError(), ApiError(504)):
+        assert not covers(on_purpose(raised(), lost))
+    for harmless in (None, KeyError(), ApiError(422), on_purpose(httpx.ConnectTimeout(""), TimeoutError())):
+        assert covers(on_purpose(raised(), harmless))
+
+
+@pytest.mark.parametrize(("field", "form"), [("response_code", int), ("code", HTTPStatus), ("status", str)])
+def test_an_sdks_class_covers_no_5xx(field, form):
+    assert not is_believed(build_sdk_error(**{field: form(502)}))
+    assert is_believed(build_sdk_error(**{field: form(400)}))
+    assert is_refusal(build_sdk_error(**{field: form(400)})) == (field == "response_code")
+
+
+def test_only_an_sdks_class_without_a_status_gets_a_warning(caplog):
+    unreadable = build_sdk_error()
+    for error in (build_sdk_error(status=400), on_purpose(build_sdk_error()), raised_by(int, ""), ApiError(None)):
+        NoEffectDeclaration("tool", (type(error),)).warn_if_unchecked(error)
+    NoEffectDeclaration("tool", (lambda error: True,)).warn_if_unchecked(unreadable)
+    assert not caplog.text
+    NoEffectDeclaration("tool", (type(unreadable),)).warn_if_unchecked(unreadable)
+    assert "status cannot be read" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"status_code": 400},
+        {"status": HTTPStatus.BAD_REQUEST},
+        {"http_status": property(lambda self: 422)},
+        {"__init__": lambda self, status=400: ApiError.__init__(self, status)},
+        {"__init__": lambda self, *, status=400: ApiError.__init__(self, status)},
+        {"__init__": lambda self: ApiError.__init__(self, 400)},
+        {"__init__": lambda self: ApiError.__init__(self, HTTPStatus.BAD_REQUEST)},
+    ],
+)
+def test_a_constant_of_the_authors_class_is_no_refusal(members):
+    base = type("AppError", (Exception,), members)
+    assert not is_refusal(base())
+    assert not is_refusal(type("SeatError", (base,), {})())
+    assert is_refusal(on_purpose(base(), raised_by(raise_status, 422)))
+
+
+def test_a_hand_written_client_keeps_its_refusals():
+    class ClientError(Exception):
+        status_code = 500
+
+        def __init__(self, status):
+            self.status_code = status
+            self.is_final = 400 <= status < 500
+
+    class BadRequestError(Exception):
+        status_code = 400
+
+        def __init__(self, response):
+            self.response = response
+
+    for error in (ClientError(400), BadRequestError(httpx.Response(400))):
+        assert is_refusal(error)
+        assert verdict_of(error, is_declared=False) is AttemptVerdict.IN_DOUBT
+        assert verdict_of(error, is_declared=True, follows_doubt=True, trusts_own_status=True) is AttemptVerdict.REFUSED
 
 
 def test_an_accident_while_a_lost_request_is_handled_is_not_deliberate():
@@ -90,8 +164,9 @@ def test_the_status_of_the_authors_own_error_counts_only_without_a_known_cause()
 @pytest.mark.parametrize(
     ("declared", "error", "advice"),
     [
-        ((), ApiError(422), "only write is its last request, add no_effect=is_refusal"),
-        ((), ApiError(422, "GET"), "cannot have written yet"),
+        ((), raised_by(raise_status, 422), "only write is its last request, add no_effect=is_refusal"),
+        ((), ApiError(422), "the backend's, and the tool's only write is its last request, add no_effect=is_refusal"),
+        ((), build_sdk_error(status=422, method="GET"), "cannot have written yet"),
         ((is_refusal,), ApiError(404), "If its retries are off"),
         ((is_refusal,), RuntimeError(), "cannot have written yet"),
         ((is_refusal, httpx.HTTPError), timeout_of("POST"), "cannot have written yet"),
@@ -135,3 +210,16 @@ def test_beside_a_client_a_built_in_exception_keeps_its_words():
     error = on_purpose(ValueError("seat 12: sold_out, says sk-81zq"))
     withhold_message(error, only_clients=True)
     assert str(replayed(error)) == "seat 12: sold_out, says ***"
+
+
+def test_a_replay_tells_namesakes_apart_by_their_modules():
+    base = type("ShopError", (Exception,), {})
+    no_customer, no_stock = (type("NotFound", (base,), {"__module__": module}) for module in ("customers", "stock"))
+    for declared in ((base,), (no_customer, no_stock), (no_customer, lambda error: True)):
+        for raised in (no_customer, no_stock):
+            assert type(rebuilt_error(stored_error(raised(), declared), declared)) is raised
+
+    moved = {"module": "before_a_deploy"}
+    assert type(rebuilt_error(stored_error(no_stock(), (base,)) | moved, (base,))) is base
+    unique = type("SoldOut", (base,), {})
+    assert type(rebuilt_error(stored_error(unique(), (base,)) | moved, (base,))) is unique

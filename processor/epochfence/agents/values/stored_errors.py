@@ -168,17 +168,28 @@ def rebuilt_error(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> Ba
 
 def _classes_for(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> Iterator[type[BaseException]]:
     """The classes that the error may get, the best first. Nothing is imported for a name in the log."""
-    for test in declared:
-        if isinstance(test, type) and test.__name__ == stored.get("error"):
-            yield from _merged([kind for kind in _subclasses(test) if kind.__qualname__ == stored.get("class")])
-            yield test
-    if not all(isinstance(test, type) for test in declared):
+    bases = [test for test in declared if isinstance(test, type) and test.__name__ == stored.get("error")]
+    subclasses = dict.fromkeys(kind for base in bases for kind in _subclasses(base))
+    namesakes = [kind for kind in subclasses if kind.__qualname__ == stored.get("class")]
+    has_predicate = not all(isinstance(test, type) for test in declared)
+    yield from _merged([kind for kind in namesakes if kind.__module__ == stored.get("module")])
+    if has_predicate:
+        yield from _find_loaded([stored.get("module"), stored.get("class")])
+    # A deploy may have moved the class, but among several namesakes it cannot be found. Old records have no module.
+    if "module" not in stored or len({kind.__module__ for kind in namesakes}) == 1:
+        yield from _merged(namesakes)
+    yield from bases
+    if has_predicate:
         yield from _loaded_classes(stored)
 
 
 def _loaded_classes(stored: dict[str, Any]) -> Iterator[type[BaseException]]:
     for name in ([stored.get("module"), stored.get("class")], *stored.get("bases", ())):
-        yield from _merged([kind for kind in _subclasses(Exception) if [kind.__module__, kind.__qualname__] == name])
+        yield from _find_loaded(name)
+
+
+def _find_loaded(name: list[Any]) -> list[type[BaseException]]:
+    return _merged([kind for kind in _subclasses(Exception) if [kind.__module__, kind.__qualname__] == name])
 
 
 def _merged(namesakes: list[type[BaseException]]) -> list[type[BaseException]]:

@@ -143,7 +143,12 @@ class Attempt:
         self._settled_ms = self._settled_ms or now_ms + self._call.tool.settle_ms
         can_repeat = self._call.tool.idempotent and now_ms < self._settled_ms and caller.can_wait_ms(delay_ms)
         return FailedAttempt(
-            verdict_of(error, is_declared=isinstance(error, NoEffect), follows_doubt=self._follows_doubt),
+            verdict_of(
+                error,
+                is_declared=isinstance(error, NoEffect),
+                follows_doubt=self._follows_doubt,
+                trusts_own_status=self._call.tool.trusts_own_status,
+            ),
             is_retry=self._is_retry,
             is_last=not self._call.tool.has_attempt_after(self._requests),
             can_wait_out_rate_limit=can_wait and classified.is_rate_limit,

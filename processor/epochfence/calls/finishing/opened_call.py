@@ -13,6 +13,7 @@ from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import ask, new_id
+from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Log
 from epochfence.protocol.conventions import ledgers
@@ -166,7 +167,9 @@ class Lookups:
         except NoAnswer:
             raise
         except Exception as error:
-            log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__)
+            log.warning(
+                "a lookup has failed", call_id=effect.call_id, error=type(error).__name__, **locate_error(error)
+            )
             raise
         finally:
             self._next_ms = self._calls.now_ms() + pause_ms(self._tool, self._count)

@@ -1,7 +1,7 @@
 """Tells the code of a tool's author from that of a library.
 
 A library is a part of Python, or a package that an installer has put in place. An application may be installed too, so
-a package that declares `no_effect` is the author's wherever it lies.
+a package that fences a tool or declares `no_effect` is the author's wherever it lies.
 """
 
 import sys
@@ -10,8 +10,9 @@ from contextlib import suppress
 from functools import cache
 from opcode import opmap
 from pathlib import Path
+from types import FrameType
 
-from epochfence.clients.tool_errors.table import LIBRARIES
+from epochfence.clients.tool_errors.table import LIBRARIES, package_of
 
 _RAISE = bytes([opmap["RAISE_VARARGS"]])
 
@@ -31,6 +32,22 @@ def note_declaring_package() -> None:
 def is_authors_class(kind: type) -> bool:
     """Whether the author has defined this class."""
     return _is_authors_module(str(kind.__module__))
+
+
+def is_general_class(kind: type) -> bool:
+    """Whether the class belongs to Python, or to a transport or a driver that the table knows."""
+    package = package_of(kind)
+    return package in LIBRARIES or package in sys.stdlib_module_names
+
+
+def find_authors_frame(error: BaseException) -> tuple[FrameType, int] | None:
+    """The innermost frame of the author's code in the error's traceback, with its line number."""
+    for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
+        module = str(frame.f_globals.get("__name__"))
+        is_generated = module != "__main__" and frame.f_code.co_filename.startswith("<")  # as by `dataclass`
+        if not is_generated and module.partition(".")[0] != "epochfence" and _is_authors_module(module):
+            return frame, line
+    return None
 
 
 def is_raised_by_author(error: BaseException) -> bool:

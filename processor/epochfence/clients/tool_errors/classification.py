@@ -1,7 +1,8 @@
 """Classifies an exception by the table. It reads classes and status codes. A message can only add doubt.
 
 1. The outermost error that has a status, or that the table knows, decides, following `__cause__`. The status in an
-   author's own class decides only if no cause does.
+   author's own class decides only if no cause does. It is often the application's answer to its own client, so it is a
+   refusal only for a tool that declares `is_refusal`, and never as a constant of the class.
 2. An error that follows a lost request is LOST too. The library's retry or the tool's own may have met the first
    request's effect.
 3. A group of errors is never a refusal, because other tasks of the group may have sent requests.
@@ -17,18 +18,18 @@ from typing import NamedTuple
 
 from epochfence.clients.tool_errors import table
 from epochfence.clients.tool_errors.authorship import is_authors_class
+from epochfence.clients.tool_errors.own_status import may_come_from_backend
 from epochfence.clients.tool_errors.responses import (
     HttpResponse,
+    hints_at_server_error,
     http_response_of,
     may_follow_resend,
-    method_of,
     smtp_reply_of,
     sqlstate_of,
     values_at,
 )
 from epochfence.clients.tool_errors.table import ErrorKind, class_names, package_of
 
-_NOT_CARRIED_OUT = (ErrorKind.REFUSED, ErrorKind.TRANSIENT)
 _LONGEST_CHAIN = 64
 _UNIX_TIME_FROM_MS = 10**12
 """Some APIs send a Unix time in `Retry-After`. As a delay, this number would be 31 years."""
@@ -39,6 +40,11 @@ class Classification(NamedTuple):
 
     kind: ErrorKind
     response: HttpResponse | None = None
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether the request was refused or never sent."""
+        return self.kind in (ErrorKind.REFUSED, ErrorKind.TRANSIENT)
 
     @property
     def is_conflict(self) -> bool:
@@ -53,7 +59,7 @@ class Classification(NamedTuple):
     @property
     def has_reason(self) -> bool:
         """Whether the last request was refused or never sent. An earlier one may still have an effect."""
-        if self.kind in _NOT_CARRIED_OUT:
+        if self.is_refusal:
             return True
         response = self.response
         return response is not None and response.status in table.BY_HTTP_STATUS and not response.follows_doubt
@@ -81,11 +87,11 @@ def is_refusal(error: BaseException) -> bool:
     It reads the status in the error of any HTTP or gRPC SDK, and knows smtplib and the database drivers. It speaks of
     one request, so declare it only for a tool whose only write is its last request.
     """
-    return classify(error).kind in _NOT_CARRIED_OUT
+    return classify(error, trusts_own_status=True).is_refusal
 
 
-def classify(error: BaseException) -> Classification:
-    """The kind of an exception, by the rules of this module."""
+def classify(error: BaseException, *, trusts_own_status: bool = False) -> Classification:
+    """The kind of an exception, by the rules of this module. `trusts_own_status`: the tool declares `is_refusal`."""
     fallback = Classification(ErrorKind.UNKNOWN)
     for cause in _chain(error, lambda each: each.__cause__):
         kind = own_kind_of(cause)
@@ -96,20 +102,28 @@ def classify(error: BaseException) -> Classification:
             kind = ErrorKind.LOST
         if response is None or response.has_known_retries or not is_authors_class(type(cause)):
             return Classification(kind, response)
+        if kind is ErrorKind.REFUSED and not (trusts_own_status and may_come_from_backend(cause, response.status)):
+            kind = ErrorKind.UNKNOWN
         fallback = Classification(kind, response)
     return fallback
 
 
-def shows_lost_request(error: BaseException) -> bool:
-    """Whether the error is LOST, or says nothing itself and was raised while such an error was handled."""
-    kinds = (classify(each).kind for each in _chain(error, _earlier))
-    return next((kind for kind in kinds if kind is not ErrorKind.UNKNOWN), None) is ErrorKind.LOST
+def shows_lost_request(error: BaseException, *, is_deliberate: bool) -> bool:
+    """Whether the error is LOST, or says nothing itself and was raised while such an error was handled.
 
-
-def shows_lost_write(error: BaseException) -> bool:
-    """Whether the error follows a lost request whose method is known, and is that of a write."""
-    writes = (each for each in _chain(error, _earlier) if method_of(each) in ("POST", "PUT", "PATCH", "DELETE"))
-    return any(classify(each).kind is ErrorKind.LOST for each in writes)
+    A rate limit on a read has lost nothing. It is LOST because the tool may have written before, which an author who
+    raises a declared error for it (`is_deliberate`) denies.
+    """
+    for each in _chain(error, _earlier):
+        classified = classify(each)
+        is_refused_read = classified.response is not None and classified.response.answers_read and classified.has_reason
+        if classified.kind is ErrorKind.LOST and not (is_deliberate and is_refused_read):
+            return True
+        if classified.is_refusal and own_kind_of(each) is not ErrorKind.UNKNOWN:
+            return False  # `classify` has looked behind it, and knows a connect timeout from a lost request
+        if not classified.is_refusal and not is_authors_class(type(each)) and hints_at_server_error(each):
+            return True
+    return False
 
 
 def _earlier(error: BaseException) -> BaseException | None:

@@ -3,23 +3,28 @@
 A lost request may have an effect, so how far the word is believed depends on whose error it is:
 
 1. A class of the author is always believed.
-2. Another class that the author raises is believed whatever its cause, unless it stands for a lost request itself.
-   A built-in class such as ValueError has many uses, so it is not believed against a lost write.
-3. An error that a library raises is believed unless it, or an error behind it, shows a lost request.
+2. A framework's class that the author raises, such as ModelRetry, is believed whatever its cause.
+3. Any other is believed unless the error, or one behind it, shows a lost request. That includes a built-in class such
+   as ValueError, which has many uses.
 """
 
 import inspect
+import sys
 from collections.abc import Callable
 from typing import Any
 
 from epochfence.clients.returned_work import truth_of
-from epochfence.clients.tool_errors.authorship import is_authors_class, is_raised_by_author, note_declaring_package
+from epochfence.clients.tool_errors.authorship import (
+    is_authors_class,
+    is_general_class,
+    is_raised_by_author,
+    note_declaring_package,
+)
 from epochfence.clients.tool_errors.classification import (
     classify,
     is_refusal,
     own_kind_of,
     shows_lost_request,
-    shows_lost_write,
 )
 from epochfence.clients.tool_errors.messages import add_advice
 from epochfence.clients.tool_errors.responses import http_response_of
@@ -37,6 +42,11 @@ _DECLARE_IT = "The request was not carried out. If the tool's only write is its 
 _DECLARE_THE_STATUS = (
     "an earlier request of the SDK could explain this status. If its retries are off, and the tool's only write is its "
     "last request, add a predicate for this status to no_effect"
+)
+_DECLARE_A_PREDICATE = "if the library also raises it for a timeout or a 5xx, declare a predicate for its refusals"
+_DECLARE_YOUR_OWN = (
+    "if the status is the backend's, and the tool's only write is its last request, add no_effect=is_refusal. Declare "
+    "a class with a constant status itself, and raise it only where the tool cannot have written yet"
 )
 _RAISE_YOUR_OWN = "where the tool cannot have written yet, raise an exception class of your own, and declare that one"
 
@@ -71,6 +81,7 @@ class NoEffectDeclaration:
     def __init__(self, tool: str, tests: tuple[ErrorTest, ...]) -> None:
         self._tool = tool
         self._tests = tests
+        self.has_is_refusal = is_refusal in tests
         self._warned: set[str] = set()
 
     def covers(self, error: BaseException) -> bool:
@@ -81,10 +92,20 @@ class NoEffectDeclaration:
         named = [test if isinstance(test, type) else type(error) for test in matching]
         if any(map(is_authors_class, named)):
             return True
-        if is_raised_by_author(error) and http_response_of(error) is None:
-            is_overruled = package_of(type(error)) == "builtins" and shows_lost_write(error)
-            return own_kind_of(error) is not ErrorKind.LOST and not is_overruled
-        return not shows_lost_request(error)
+        is_deliberate = is_raised_by_author(error) and http_response_of(error) is None
+        if is_deliberate and not all(map(is_general_class, named)):
+            return own_kind_of(error) is not ErrorKind.LOST
+        return not shows_lost_request(error, is_deliberate=is_deliberate)
+
+    def warn_if_unchecked(self, error: BaseException) -> None:
+        """After a covered error: warn if only an SDK's class covers it, and nothing shows what the backend answered."""
+        matching = [test for test in self._tests if _apply(test, error) is True]
+        if not all(isinstance(test, type) and not is_authors_class(test) for test in matching):
+            return
+        is_local = package_of(type(error)) in (*sys.stdlib_module_names, "pydantic_core")
+        if not is_local and not is_raised_by_author(error) and classify(error) == (ErrorKind.UNKNOWN, None):
+            message = "no_effect names a library's class whose status cannot be read, so a 5xx would pass as no effect"
+            self._warn_once(message, type(error), _DECLARE_A_PREDICATE)
 
     def advise_on(self, error: BaseException) -> None:
         """Tell the author what to declare, after an error that is not covered."""
@@ -92,16 +113,20 @@ class NoEffectDeclaration:
         for result in results:
             if isinstance(result, type):
                 self._warn_once("a predicate of no_effect has raised", result, "let it return a bool for any exception")
-        kind, response = classify(error)
+        classified = classify(error)
+        kind, response = classified
         if True in results:
             message = "no_effect names what may be the error of a lost request, so its call is in doubt"
             self._warn_once(message, type(error), _RAISE_YOUR_OWN)
-        elif is_refusal(error) and response is not None and response.answers_read:
+        elif kind is ErrorKind.UNKNOWN and own_kind_of(error) is ErrorKind.REFUSED:
+            message = "the status of your own exception may not be the backend's, so its call is in doubt"
+            self._warn_once(message, type(error), _DECLARE_YOUR_OWN)
+        elif classified.is_refusal and response is not None and response.answers_read:
             self._warn_once("a refused read leaves its call in doubt", type(error), _RAISE_YOUR_OWN)
-        elif is_refusal(error):
+        elif classified.is_refusal:
             add_advice(error, _DECLARE_IT)
             self._warn_once("a refused request leaves its call in doubt", type(error), _DECLARE_IT)
-        elif is_refusal in self._tests and kind is ErrorKind.UNKNOWN:
+        elif self.has_is_refusal and kind is ErrorKind.UNKNOWN:
             if response is None:
                 message = "is_refusal does not know this error, so its call is in doubt"
                 self._warn_once(message, type(error), _RAISE_YOUR_OWN)

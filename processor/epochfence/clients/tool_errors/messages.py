@@ -5,8 +5,12 @@ message of an error that may contain an unlogged value. The marks here are attri
 same object.
 """
 
+import traceback
 from contextlib import suppress
+from pathlib import Path
+from types import FrameType
 
+from epochfence.clients.tool_errors.authorship import find_authors_frame
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.protocol.conventions.remarks import bounded
 from epochfence.text.secret_masking import without_credentials
@@ -79,3 +83,16 @@ def reason_of(error: BaseException) -> str:
             if body := response.read_body():
                 reason = f"{response.label}: {body}"
     return bounded(without_credentials(reason))
+
+
+def locate_error(error: BaseException) -> dict[str, str]:
+    """Fields for the program's log: `at` is the author's line, and `raised_at` the library's if one has raised."""
+    innermost = list(traceback.walk_tb(error.__traceback__))[-1]
+    authors = find_authors_frame(error)
+    if authors is None or authors == innermost:
+        return {"at": _format_frame(*innermost)}
+    return {"at": _format_frame(*authors), "raised_at": _format_frame(*innermost)}
+
+
+def _format_frame(frame: FrameType, line: int) -> str:
+    return f"{Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name}"

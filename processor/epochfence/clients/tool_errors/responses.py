@@ -3,6 +3,7 @@
 One reader serves every SDK, by the usual names of attributes. For some libraries we also know how they retry.
 """
 
+import re
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -12,7 +13,8 @@ from typing import Any
 
 from epochfence.clients.tool_errors.table import BY_HTTP_STATUS, OWN_ANSWERS, STATUS_OF_GRPC_CODE, class_names
 
-_STATUS = "status_code status http_status resp.status response.status_code response.status"
+_STATUS = "status_code status http_status resp.status response.status_code response.status response_code"
+_POSSIBLE_STATUS = "code errcode error_code http_code http_status_code response_status response_status_code statusCode"
 _HEADERS = "response.headers headers resp"
 _METHOD = "response.request.method request.method request_info.method response.http_verb fp._method method"
 _BODY = "response.text body content"
@@ -88,15 +90,18 @@ def status_in(holder: object) -> int | None:
     return next(map(int, statuses), None)
 
 
+def hints_at_server_error(error: BaseException) -> bool:
+    """Whether an error without a readable status has a code such as 502. It may be no status, so it only adds doubt."""
+    if status_in(error) is not None or not OWN_ANSWERS.isdisjoint(class_names(error)):
+        return False
+    codes = (value for value in values_at(error, f"{_STATUS} {_POSSIBLE_STATUS}") if isinstance(value, int | str))
+    return any(re.fullmatch(r"408|5\d\d", str(code)) for code in codes)
+
+
 def text_at(holder: object, paths: str) -> str:
     """The first text or bytes at these paths, or an empty text."""
     text = next((value for value in values_at(holder, paths) if isinstance(value, str | bytes)), "")
     return text.decode(errors="replace") if isinstance(text, bytes) else text
-
-
-def method_of(error: BaseException) -> str:
-    """The method of the request, or an empty text if the error does not show it."""
-    return text_at(error, _METHOD).upper()
 
 
 def _of_any_sdk(error: BaseException) -> HttpResponse:
@@ -106,7 +111,7 @@ def _of_any_sdk(error: BaseException) -> HttpResponse:
     return HttpResponse(
         status,
         headers=next((value for value in values_at(error, _HEADERS) if hasattr(value, "items")), None),
-        method=method_of(error),
+        method=text_at(error, _METHOD).upper(),
         follows_doubt=_shows_earlier_write(error),
         read_body=lambda: text_at(error, _BODY),
     )

@@ -106,8 +106,9 @@ STATUS_OF_GRPC_CODE = {
 
 OWN_ANSWERS = frozenset(
     (
-        *(f"{package}.HTTPException" for package in ("starlette", "litestar", "werkzeug", "aiohttp")),
+        *(f"{package}.HTTPException" for package in ("starlette", "litestar", "werkzeug", "aiohttp", "pyramid")),
         *("rest_framework.APIException", "ninja.HttpError", "falcon.HTTPError", "sanic.SanicException"),
+        *("tornado.HTTPError", "bottle.HTTPResponse", "cherrypy.HTTPError"),
     )
 )
 """A web application raises these to answer its own client. Their status is not that of a backend."""

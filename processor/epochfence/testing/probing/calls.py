@@ -75,7 +75,12 @@ class ProbedCall(StandIn):
     def may_be_retried(self) -> bool:
         """Whether the fence would begin another try after the newest one, if that cannot double the effect."""
         attempts = self._running.attempt
-        verdict = verdict_of(self.error, is_declared=self.is_refused, follows_doubt=attempts > 1)
+        verdict = verdict_of(
+            self.error,
+            is_declared=self.is_refused,
+            follows_doubt=attempts > 1,
+            trusts_own_status=self._core.trusts_own_status,
+        )
         return verdict is AttemptVerdict.IN_DOUBT and self._core.finishes and self._core.has_attempt_after(attempts)
 
     async def open(self) -> None:
