@@ -25,6 +25,12 @@ REGRESSIONS_OF_0_5_0 = {
     "model_retry_after_failed_read/*/read_timeout": Loss.ALERT,
     "inner_failure_caught_on_resource/*/undo/request_lost": Loss.RESULT,
 }
+REGRESSIONS_OF_0_6_0 = {
+    "crossed-urllib-from_error-*/answer_lost": Loss.TRUTH,
+    "crossed-httpx-from_error-base_class/*/504_after_write": Loss.TRUTH,
+    "own_status_constant/*/504_after_write": Loss.TRUTH,
+    "own_status_undeclared/*": Loss.RESULT,
+}
 NEVER_WORKED = {"forgotten_await", "forgotten_await_in_dict", "returns_task"}
 
 
@@ -39,9 +45,18 @@ def check_that_the_programs_work(table: Table) -> None:
 
 
 def check_that_known_regressions_are_caught(table: Table) -> None:
-    caught = regressions(table, "0.5.0", "0.4.0")
-    for pattern, loss in REGRESSIONS_OF_0_5_0.items():
-        assert {loss in caught.get(row, ()) for row in matching(table["0.4.0"], pattern)} == {True}, pattern
+    for version, earlier, known in (("0.5.0", "0.4.0", REGRESSIONS_OF_0_5_0), ("0.6.0", "0.5.0", REGRESSIONS_OF_0_6_0)):
+        caught = regressions(table, version, earlier)
+        for pattern, loss in known.items():
+            assert {loss in caught.get(row, ()) for row in matching(table[earlier], pattern)} == {True}, pattern
+
+
+def check_that_no_wrapped_error_hides_a_write(table: Table) -> None:
+    """The backend alone judges these rows, because some were wrong on every release."""
+    outcomes = table[THIS_TREE]
+    assert not [row for row in matching(outcomes, "crossed-*") if silent_mistakes(outcomes[row])]
+    finished = matching(outcomes, "crossed-*/finish/answer_lost")  # of each client, so each reaches the backend
+    assert {tuple(outcomes[row].effects) for row in finished} == {("order",)}
 
 
 def check_that_each_correction_is_needed(table: Table) -> None:
@@ -59,6 +74,7 @@ def test_no_row_is_worse_than_on_a_release() -> None:
     table = play_table()
     check_that_the_programs_work(table)
     check_that_known_regressions_are_caught(table)
+    check_that_no_wrapped_error_hides_a_write(table)
     if worse := complaints(table):
         summary = f"{len(worse)} rows are worse than on a release. To play one: make compatibility ROWS=<row>"
         details = [describe(table, row, remarks) for row, remarks in worse.items()]

@@ -30,6 +30,7 @@ class Program(NamedTuple):
     build: Callable[["App"], Caller]
     styles: tuple[str, ...] = ("async", "plain")
     faults: tuple[str, ...] = WRITE_FAULTS
+    in_doubts: tuple[str, ...] = ("undo", "finish")
     deliveries: int = 1
     """How often its step runs, each time on a new fence."""
     needs: str = "fenced"
@@ -85,7 +86,7 @@ class App:
         self.shop = shop
         self._style = style
         self._in_doubt = in_doubt
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
 
     def tool(self, **options: Any) -> Callable[[Any], Caller]:
         """`@fenced`, with the row's style and `in_doubt`. The default undo is `delete`."""
@@ -122,7 +123,7 @@ class App:
         if idempotent:
             headers["Idempotency-Key"] = headers["Reference"]
         if is_in_worker_thread():
-            return requests_session(self.shop, self._loop).request(method, URL + path, headers=headers)
+            return requests_session(self.shop, self.loop).request(method, URL + path, headers=headers)
         return await httpx_client(self.shop).request(method, URL + path, headers=headers)
 
     async def request(self, method: str, path: str, **options: Any) -> dict[str, Any]:
@@ -136,9 +137,9 @@ class App:
 
     async def sleep(self, seconds: float) -> None:
         if is_in_worker_thread():
-            asyncio.run_coroutine_threadsafe(asyncio.sleep(seconds), self._loop).result()
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(seconds), self.loop).result()
         else:
             await asyncio.sleep(seconds)
 
     def now_s(self) -> float:
-        return self._loop.time()
+        return self.loop.time()

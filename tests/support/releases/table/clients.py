@@ -1,13 +1,19 @@
-"""httpx and requests, with transports that call the shop in this process."""
+"""HTTP clients, with transports that call the shop in this process."""
 
 import asyncio
+import http.client
 import io
 import json
+import urllib.request
 from typing import Any
 
 import httpx
 import requests
 import urllib3
+from twilio.base.client_base import ClientBase
+from twilio.base.domain import Domain
+from twilio.base.version import Version
+from twilio.http.http_client import TwilioHttpClient
 
 from tests.support.releases.table.shop import Shop
 
@@ -48,3 +54,49 @@ def requests_session(shop: Shop, loop: asyncio.AbstractEventLoop) -> requests.Se
     session.trust_env = False
     session.get_adapter(URL).poolmanager.pool_classes_by_scheme = {"http": Pool}
     return session
+
+
+def http_connection(shop: Shop, loop: asyncio.AbstractEventLoop) -> http.client.HTTPConnection:
+    """Only the socket is replaced. As on a real one, a refusal shows when sending, and a loss when reading."""
+
+    class Socket:
+        def sendall(self, request: bytes) -> None:
+            stream = io.BytesIO(request)
+            method, path, _ = stream.readline().decode().split()
+            headers = http.client.parse_headers(stream)
+            self.exchange = asyncio.run_coroutine_threadsafe(shop.handle(method, path, headers), loop)
+            if isinstance(self.exchange.exception(), ConnectionRefusedError):
+                raise ConnectionRefusedError
+
+        def makefile(self, mode: str) -> io.BufferedReader:
+            if isinstance(self.exchange.exception(), ConnectionResetError):
+                return io.BufferedReader(io.BytesIO())
+            reply = self.exchange.result()
+            return io.BufferedReader(io.BytesIO(f"HTTP/1.0 {reply.status}\r\n\r\n{json.dumps(reply.body)}".encode()))
+
+        def close(self) -> None:
+            pass
+
+    connection = http.client.HTTPConnection("shop.test")
+    connection.sock = Socket()
+    return connection
+
+
+def urllib_opener(shop: Shop, loop: asyncio.AbstractEventLoop) -> urllib.request.OpenerDirector:
+    """`build_opener` would also load the system's certificates and proxies."""
+
+    class Handler(urllib.request.HTTPHandler):
+        def http_open(self, request: urllib.request.Request) -> http.client.HTTPResponse:
+            return self.do_open(lambda host, timeout: http_connection(shop, loop), request)
+
+    opener = urllib.request.OpenerDirector()
+    for handler in (Handler, urllib.request.HTTPErrorProcessor, urllib.request.HTTPDefaultErrorHandler):
+        opener.add_handler(handler())
+    return opener
+
+
+def twilio_api(shop: Shop, loop: asyncio.AbstractEventLoop) -> Version:
+    """The layer of the SDK below its generated resources, which sends each request and raises its errors."""
+    transport = TwilioHttpClient()
+    transport.session = requests_session(shop, loop)
+    return Version(Domain(ClientBase("ACdummy", "dummy", http_client=transport), URL), "items")

@@ -88,4 +88,34 @@ CORRECTIONS = [
         {Loss.ALERT, Loss.ERROR, Loss.RESULT},
         "A 429 to a GET is now in doubt",
     ),
+    # The same error follows a failed read-back, and urllib's errors do not show the method.
+    *(
+        Correction(
+            release,
+            "value_error_after_failed_read/.*/read_timeout",
+            {Loss.ALERT, Loss.RESULT},
+            "It is now in doubt after any lost request, a read included",
+        )
+        for release in ("0.4.0", "0.6.0")
+    ),
+    # These requests did nothing, but the tools raise the same error after a 504.
+    Correction(
+        "0.6.0",
+        "(own_status_constant|crossed-.*-(context|from_none)-is_refusal)/.*/(422|connection_refused)",
+        {Loss.ERROR},
+        "never as a constant of its class",
+    ),
+    Correction(
+        "0.6.0",
+        "(undeclared_sdk_error|crossed-(http_client-from_error|.*-context|.*-from_none)-undeclared)/.*/finish/422",
+        {Loss.ERROR, Loss.TIME},
+        "It now counts only if the tool declares `is_refusal`",
+    ),
+    # The caller gets the refusal that it has declared, as in 0.6.0. 0.5.0 could not read its status.
+    Correction(
+        "0.5.0",
+        "(own_status_from_backend|crossed-http_client-unwrapped-is_refusal)/.*/422",
+        {Loss.ERROR},
+        "A hand-written client that declares it keeps its refusals",
+    ),
 ]

@@ -31,7 +31,7 @@ def rows(*, both_styles: bool) -> Iterator[str]:
         if not hasattr(agents, program.needs):
             continue
         for fault in program.faults:
-            for position, in_doubt in enumerate(("undo", "finish"), start=crc32(f"{name}/{fault}".encode())):
+            for position, in_doubt in enumerate(program.in_doubts, start=crc32(f"{name}/{fault}".encode())):
                 styles = program.styles if both_styles else [program.styles[position % len(program.styles)]]
                 yield from (f"{name}/{style}/{in_doubt}/{fault}" for style in styles)
 

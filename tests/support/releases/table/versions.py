@@ -10,11 +10,17 @@ from functools import partial
 from pathlib import Path
 
 from tests.support.processes.verbs import ROOT
-from tests.support.releases.earlier_version import VERSION_0_4_0, VERSION_0_5_0, environment_of, unpack_commit
+from tests.support.releases.earlier_version import (
+    VERSION_0_4_0,
+    VERSION_0_5_0,
+    VERSION_0_6_0,
+    environment_of,
+    unpack_commit,
+)
 from tests.support.releases.table.corrections import CORRECTIONS
 from tests.support.releases.table.outcome import Answer, Loss, Outcome, losses, silent_mistakes
 
-RELEASES = {"0.4.0": VERSION_0_4_0, "0.5.0": VERSION_0_5_0}
+RELEASES = {"0.4.0": VERSION_0_4_0, "0.5.0": VERSION_0_5_0, "0.6.0": VERSION_0_6_0}
 THIS_TREE = "this tree"
 TIMEOUT_S = 800
 
