@@ -63,7 +63,7 @@ async def respond(text, history, chat):
         yield gr.ChatMessage(await run_turn(loop, messages), metadata={"id": turn})
     except SupersededError:
         # Any further output, or a normal end, would put this run's history back on the page.
-        raise gr.Error("A newer message has replaced this one.", visible=False, print_exception=False) from None
+        raise gr.Error("A newer message has replaced an unfinished one.", print_exception=False) from None
 
 
 if __name__ == "__main__":

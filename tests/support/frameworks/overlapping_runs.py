@@ -66,6 +66,14 @@ async def resend(chat, *, old_s, new_s=0, tool_s=0, seats=(1,), **options):
     assert "book" not in later.requests[-1]
 
 
+async def resend_twice_on_one_replica(chat):
+    await chat.send(Model(books(1)))
+    second = await chat.start(Model(books(1), thinks_s=3))
+    await (await chat.start(Model(books(1))))
+    await expect_superseded(second)
+    assert chat.seats.starts == [1]
+
+
 async def write_again(chat, *, after):
     """A second message, or a second tab, while the first message's tool runs."""
     run = await chat.start(Model(books(1, wait=2)))
@@ -154,6 +162,7 @@ CASES = {
     "resend of a stream": partial(resend, old_s=2, streams=True),
     "resend during the streamed reply": partial(resend, old_s=0.7, streams=True),
     "resend without restoring": partial(resend, old_s=2, restore="nothing"),
+    "resend twice on one replica": resend_twice_on_one_replica,
     "second message": partial(write_again, after="m1"),
     "second tab": partial(write_again, after=None),
     "edit while the model thinks": partial(edit, old_s=2),

@@ -10,7 +10,7 @@ A middleware cannot call the hooks of another one. So a restored answer takes th
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache, partial
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, TypeAlias
 from uuid import uuid4
 from weakref import WeakKeyDictionary, WeakSet
@@ -66,6 +66,7 @@ _ON_THEIR_WAY: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCal
 """For each agent between the steps 1 and 3, the calls of its carrier by their tool_call_ids. The graph's state must not
 have their answers before the hooks have run."""
 
+_SENT_BY_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
 _RUNS_THAT_HAVE_ASKED: "WeakSet[object]" = WeakSet()
 
 
@@ -113,12 +114,20 @@ class ModelNodeRun:
         A call is sent once. Its answer is left out if it comes back without one, or if its tool would end the run.
         """
         sent = self._on_their_way.get(self._agent, {})
-        lost = [call for call in (*self.found.in_place, *self.found.calls) if call.tool_call_id not in sent]
+        tried: Collection[str] = sent
+        run = find_exclusive_run(self._config)
+        if run is not None:
+            # The others are on their way in a superseded run. After an interrupt, the state ends with their answers.
+            answers: Any = takewhile(lambda message: message.type == "tool", reversed(self._stored))
+            tried = sent.keys() & {*_SENT_BY_RUN.get(run, ()), *(answer.tool_call_id for answer in answers)}
+        lost = [call for call in (*self.found.in_place, *self.found.calls) if call.tool_call_id not in tried]
         calls = [call for call in lost if call.error is None and call.name not in ending_the_run]
         if not calls:
             return None
         calls = _by_turn(calls)[0]
         self._on_their_way[self._agent] = sent | {call.tool_call_id: call for call in calls}
+        if run is not None:
+            _SENT_BY_RUN.setdefault(run, set()).update(call.tool_call_id for call in calls)
         return _carrier_of(calls, self.found.in_place)
 
     def completed(self, messages: Sequence[Any]) -> list[Any]:
