@@ -36,6 +36,7 @@ def run(program: Path, folder: Path, *options: str) -> str:
     return done.stdout
 
 
+@pytest.mark.rotating(one_in=3)
 @pytest.mark.parametrize("program", EXAMPLES, ids=lambda path: path.stem)
 def test_the_seat_that_came_too_late_is_free_again(program: Path, tmp_path: Path) -> None:
     said = run(program, tmp_path)

@@ -40,6 +40,7 @@ def killed_and_resumed(framework: str, folder: Path, log: str, kill: str) -> Non
         assert seats == []
 
 
+@pytest.mark.rotating
 @each_kill
 @each_framework
 def test_on_a_log_in_a_file(framework: str, kill: str, tmp_path: Path) -> None:
@@ -51,6 +52,7 @@ def test_on_a_log_in_a_file(framework: str, kill: str, tmp_path: Path) -> None:
         file_log.end_processors(log)
 
 
+@pytest.mark.rotating
 @pytest.mark.integration
 @pytest.mark.cold_start  # the second process must find the call with another hash seed
 @each_framework

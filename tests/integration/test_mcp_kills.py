@@ -64,6 +64,7 @@ def records(variables: dict[str, str]) -> list[CallRecord]:
     return asyncio.run(read())
 
 
+@pytest.mark.rotating(one_in=2)
 @pytest.mark.parametrize("kill", [server, daemon, client, machine])
 def test_the_effects_that_stand_after_a_kill_are_the_calls_that_count_as_done(
     tmp_path: Path, kill: Callable[[Fence, Client], None]

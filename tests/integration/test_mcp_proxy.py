@@ -416,6 +416,7 @@ def test_a_folder_that_cannot_be_written_is_named(own: Fence) -> None:
     assert b"cannot write /dev/null/epochfence" in done.stderr
 
 
+@pytest.mark.rotating(one_in=2, each="how")
 @pytest.mark.parametrize("how", ["timeout", "abort", "kill"])
 def test_a_call_that_the_typescript_client_gives_up_is_undone(seats: Fence, how: str) -> None:
     seat = f"typescript {how}"

@@ -101,6 +101,7 @@ def reasons(report):
     return [left.reason for left in report.not_undone]
 
 
+@pytest.mark.rotating(each="play")
 @pytest.mark.parametrize("first", range(5))
 def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(play, first):
     """Ten agents run at once. The last one may make more requests than it needs, and so finishes by itself."""
@@ -184,7 +185,7 @@ def test_while_an_undo_fails_a_person_is_told_and_the_earlier_calls_wait(play, m
     monkeypatch.setattr("epochfence.calls.undoing.rules._RETRY_FIRST_MS", 20)
 
     async def scene(shop):
-        fence, add = await shop.replica(timeout=60)
+        fence, add = await shop.replica()
         await shop.book(fence, add, "abc")
         shop.is_down_for = {"b"}
         rollback = asyncio.create_task(fence.rollback("trip"))

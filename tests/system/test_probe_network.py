@@ -115,6 +115,7 @@ HABITS = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("habit", HABITS)
 @pytest.mark.parametrize("name", ["httpx", "async httpx", "requests", "aiohttp", "urllib"])
 def test_each_http_client_is_reached_and_stays_usable(any_api, name, habit):

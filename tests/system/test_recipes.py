@@ -90,6 +90,7 @@ def test_the_program_runs(backend, tmp_path, monkeypatch):
     assert (backend.proxy.writes, len(backend.effects())) == ((2, 0) if is_refunded else (1, 1))
 
 
+@pytest.mark.rotating(one_in=3)
 def test_the_recipe_passes_the_probe(backend):
     for refusal, reset in [(backend.refusals[0], None), (backend.refusals[-1], backend.reset)]:
         report = probe_blocking(
@@ -123,6 +124,7 @@ def test_a_day_with_rejections_is_the_same_with_and_without_the_fence(backend):
     assert Verdict.FENCE not in {found.decision.verdict for found in fence.cluster.decisions()}
 
 
+@pytest.mark.rotating(one_in=3)
 def test_a_day_with_lost_and_late_requests_has_each_wanted_effect_once(backend):
     day = workload(backend, 20, [({}, fault) for fault in Fault])
     wanted = [number for number, refusal, _ in day if not refusal]

@@ -65,6 +65,10 @@ def _imports_of(command):
             return ("mcp.server.mcpserver", "uvicorn")
         case [sys.executable, "-m", "tests.support.programs.view_process", *_]:
             return ("epochfence.clients.reading.sql_view", "epochfence.clients.connections.kafka", "structlog")
+        case [sys.executable, "-m", "tests.support.programs.finishing_agent", *_]:
+            return ("epochfence.agents.fence", "epochfence.clients.connections.kafka", "structlog")
+        case [sys.executable, "-m", "epochfence", "mcp", "login" | "logout", *_]:
+            return (*_COMMAND_LINE, "epochfence.mcp_proxy.transport.login")
         case [sys.executable, "-m", "epochfence", "mcp", "status" | "check" | "probe", *_]:
             return (*_COMMAND_LINE, *(f"epochfence.mcp_proxy.{verb}" for verb in ("status", "authoring.probe")))
         case [sys.executable, "-m", module, *_] if module in _WITH_COMMAND_LINE:
