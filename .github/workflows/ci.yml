@@ -40,10 +40,10 @@ jobs:
           path: |
             ${{ runner.temp }}/cache
             .mypy_cache
-          key: ${{ matrix.job }}-${{ hashFiles('constraints/*.txt', '**/pom.xml') }}
+          key: ${{ matrix.job }}-${{ hashFiles('constraints/*.txt', '**/pom.xml', 'tests/support/releases/table/**/*.py') }}
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.job }}
         env:
-          UV_CACHE_DIR: ${{ runner.temp }}/cache/uv
+          XDG_CACHE_HOME: ${{ runner.temp }}/cache
           MAVEN_OPTS: -Dmaven.repo.local=${{ runner.temp }}/cache/maven
       - name: Let the cache and the upload read the files of root
         if: ${{ !cancelled() }}

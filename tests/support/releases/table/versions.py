@@ -17,6 +17,7 @@ from tests.support.releases.earlier_version import (
     environment_of,
     unpack_commit,
 )
+from tests.support.releases.table.cache import play_once
 from tests.support.releases.table.corrections import CORRECTIONS
 from tests.support.releases.table.outcome import Answer, Loss, Outcome, losses, silent_mistakes
 
@@ -28,25 +29,35 @@ Table = dict[str, dict[str, Outcome]]
 """version -> row -> outcome"""
 
 
-def play_on(package: Path, patterns: Sequence[str]) -> dict[str, Outcome]:
+def play_on(package: Path, patterns: Sequence[str]) -> str:
+    """Returns the outcomes as JSON."""
     command = [sys.executable, "-m", "tests.support.releases.table.play", *patterns]
     environment = {**environment_of(package), "PYTHONHASHSEED": "0"}
     process = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert process.returncode == 0, process.stderr[-8000:]
     report = json.loads(process.stdout)
     assert Path(report["package"]).is_relative_to(package)
+    return json.dumps(report["outcomes"])
+
+
+def play_release(commit: str, patterns: Sequence[str]) -> str:
+    with tempfile.TemporaryDirectory() as folder:
+        play = partial(play_on, unpack_commit(commit, Path(folder)), patterns)
+        return play() if patterns else play_once(commit, play)
+
+
+def parse_outcomes(report: str) -> dict[str, Outcome]:
     return {
         row: Outcome(effects, [Answer(*answer) for answer in answers], alerts, waited_s)
-        for row, (effects, answers, alerts, waited_s) in report["outcomes"].items()
+        for row, (effects, answers, alerts, waited_s) in json.loads(report).items()
     }
 
 
 def play_table(patterns: Sequence[str] = ()) -> Table:
-    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
-        packages = {release: unpack_commit(commit, Path(folder, release)) for release, commit in RELEASES.items()}
-        packages[THIS_TREE] = ROOT / "processor"
-        outcomes = pool.map(partial(play_on, patterns=patterns), packages.values())
-        return dict(zip(packages, outcomes, strict=True))
+    with ThreadPoolExecutor() as pool:
+        reports = {release: pool.submit(play_release, commit, patterns) for release, commit in RELEASES.items()}
+        reports[THIS_TREE] = pool.submit(play_on, ROOT / "processor", patterns)
+    return {version: parse_outcomes(report.result()) for version, report in reports.items()}
 
 
 def regressions(table: Table, version: str, release: str) -> dict[str, set[Loss]]:
