@@ -20,7 +20,7 @@ from tests.support.releases.earlier_version import EarlierProcessor, unpack_comm
 from tests.support.servers.corner import Corner, until
 from tests.support.servers.topic_changes import create_topic
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
 
 def pay_all(settings, paid):

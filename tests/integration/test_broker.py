@@ -40,7 +40,7 @@ from epochfence.settings import load_settings
 from tests.support.servers.cluster import cannot
 from tests.support.servers.topic_changes import create_topic
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 
 @dataclass(frozen=True)
@@ -58,11 +58,14 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
     missing = LocalBroker(directory).missing()
     if missing:
         cannot(missing)
-    started = epochfence("broker", "start", "--json", f"--directory={directory}")
-    assert started.returncode == 0, started.stderr
-    said = json.loads(started.stdout)
-    commit_one_record(said["bootstrap_servers"], "kept")
-    assert epochfence("broker", "stop", f"--directory={directory}").stdout == "stopped\n"
+    try:
+        started = epochfence("broker", "start", "--json", f"--directory={directory}")
+        assert started.returncode == 0, started.stderr
+        said = json.loads(started.stdout)
+        commit_one_record(said["bootstrap_servers"], "kept")
+        assert epochfence("broker", "stop", f"--directory={directory}").stdout == "stopped\n"
+    finally:
+        LocalBroker(directory).stop()  # also after a start that timed out
     return Stopped(directory, said)
 
 

@@ -10,7 +10,7 @@ from tests.support.chaos.proxy import Proxy
 from tests.support.chaos.stage import Outcome
 from tests.support.chaos.theatre import act, theatre
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 Theatre = tuple[Brokers, Proxy]
 

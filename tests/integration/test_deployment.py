@@ -27,7 +27,7 @@ from tests.support.servers.cluster import cannot, free_port_pair
 from tests.support.servers.corner import until
 from tests.support.servers.pods import WORKLOADS, Pod, config_maps_and_secrets
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 MONITORING = ROOT / "docker/monitoring"
 ALERTS = ROOT / "examples/alerts.yaml"

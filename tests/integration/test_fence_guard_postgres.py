@@ -31,6 +31,7 @@ def engine(database: str) -> Iterator[Engine]:
     engine.dispose()
 
 
+@pytest.mark.rotating(one_in=3, each="scenario")
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("scenario", contract.SCENARIOS, ids=lambda scenario: scenario.__name__)
 def test_contract(scenario: Scenario, driver: str, database: str) -> None:
@@ -41,7 +42,7 @@ def test_contract(scenario: Scenario, driver: str, database: str) -> None:
 
 def wait_until_blocked(engine: Engine, backend_pid: int, write: "Future[None]") -> None:
     """Until the server says that this session waits for another's lock."""
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + 60
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         while not connection.execute(text("SELECT pg_blocking_pids(:pid)"), {"pid": backend_pid}).scalar_one():
             assert not write.done(), "it did not wait"

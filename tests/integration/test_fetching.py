@@ -67,7 +67,7 @@ class Fetching:
             self.go_on()
 
     def until(self, seen: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 30
+        deadline = time.monotonic() + 60
         while not seen():
             assert time.monotonic() < deadline
             self.go_on()

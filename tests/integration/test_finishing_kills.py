@@ -1,6 +1,7 @@
 """A finishing call whose process gets `kill -9` before a request, on a file and on a broker.
 
-Another process repeats the step. The test takes every seventh request, and `make kills` takes all.
+Another process repeats the step. The test takes every seventh request, CI a rotating third of those, and `make kills`
+takes all.
 """
 
 import json
@@ -18,6 +19,7 @@ import pytest
 from tests.support.logs import file_log
 from tests.support.processes.verbs import ROOT, environment
 from tests.support.programs.finishing_agent import SCENES, effects
+from tests.support.runner import rotation
 from tests.support.servers.fenced import Fenced
 
 EVERY = int(os.environ.get("EPOCHFENCE_KILL_EVERY", "7"))
@@ -57,7 +59,9 @@ def play_all(log: str, variables: dict[str, str], root: Path) -> None:
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         requests = pool.map(partial(play, log, variables, root), [(scene, -1) for scene in SCENES])
         runs = [(scene, at) for scene, count in zip(SCENES, requests, strict=True) for at in range(count)]
-        print(f"{len(list(pool.map(partial(play, log, variables, root), runs[::EVERY])))} kills")
+        chosen = rotation.choose(map(str, runs[::EVERY]), one_in=3)
+        kills = [run for run in runs if str(run) in chosen]
+        print(f"{len(list(pool.map(partial(play, log, variables, root), kills)))} kills")
 
 
 def test_on_a_log_in_a_file(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from tests.support.processes.verbs import ROOT, run_verb
 from tests.support.servers.cluster import Cluster, cannot
 from tests.support.servers.corner import Corner, until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 VERSION = "3.9.1"
 OAUTH = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"

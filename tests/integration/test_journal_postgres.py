@@ -36,6 +36,7 @@ def engine(database: str) -> Iterator[Engine]:
     engine.dispose()
 
 
+@pytest.mark.rotating(one_in=3, each="scenario")
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("scenario", contract.SCENARIOS, ids=lambda scenario: scenario.__name__)
 def test_contract(scenario: Scenario, driver: str, database: str) -> None:

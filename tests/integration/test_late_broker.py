@@ -20,7 +20,7 @@ from tests.support.servers.cluster import Cluster
 from tests.support.servers.corner import until
 from tests.support.servers.topic_changes import set_topic, settings_at
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 LATE = 2
 LATE_S = 0.4

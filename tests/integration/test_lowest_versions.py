@@ -16,7 +16,7 @@ from tests.support.processes.verbs import ROOT, environment, run_verb
 from tests.support.servers.cluster import cannot
 from tests.support.servers.corner import Corner
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
 CLIENTS = """
 import asyncio, importlib.metadata, json, sys

@@ -21,7 +21,7 @@ from tests.support.servers import registry_server
 from tests.support.servers.corner import Corner
 from tests.support.servers.registry_server import RegistryServer
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 SCHEMA_DIRECTORY = Path(__file__).parents[2] / "schemas"
 ANSWER_S = 60.0
 

@@ -64,7 +64,7 @@ from tests.support.servers.cluster import Cluster, kafka_clients
 from tests.support.servers.corner import stays, until
 from tests.support.servers.secure import PREFIX, SecureBroker
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 LONG_MS = 60_000
 

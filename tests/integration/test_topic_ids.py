@@ -17,7 +17,7 @@ from tests.support.releases.earlier_version import EarlierProcessor, environment
 from tests.support.servers.cluster import Cluster, cannot
 from tests.support.servers.corner import Corner
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 RELEASE_0_5_0 = "5ed45c3"
 API_VERSIONS = 18

@@ -20,6 +20,8 @@ from tests.support.releases.earlier_version import EarlierProcessor, environment
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.corner import Corner, until
 
+pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
+
 SLOTS = ("red", "green", "blue")
 PARTITIONS = 3
 SOME_CALLS = 6

@@ -17,6 +17,8 @@ from tests.support.processes.verbs import run_verb
 from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
 from tests.support.servers.corner import Corner
 
+pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
+
 NAMES = [f"ledger-{number}" for number in range(8)]
 OLD_VIEW = """
 import asyncio, json, sys

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from collections import Counter
 
+import pytest
+
 from epochfence.audit import open_cluster
 from epochfence.audit.archive import read_decisions
 from epochfence.audit.export import export
@@ -20,6 +22,8 @@ from epochfence.settings import load_settings
 from tests.support.logs.file_clock import DAY_MS, FastLog
 from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
 from tests.support.servers.corner import Corner
+
+pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
 EACH_DAY, REMEMBERED_DAYS, UPGRADE, RESTORE, MOVE = 4, 90, 10, 60, 365
 RELEASED_DAYS = """

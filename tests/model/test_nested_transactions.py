@@ -18,6 +18,7 @@ def some_block(chance, depth=3):
 BLOCKS = [[["a"], "a"], [[["a"], "a"], "a"], [[["a"]], "b", "a"], *(some_block(random.Random(n)) for n in range(12))]
 
 
+@pytest.mark.rotating(one_in=4, each="block")
 @pytest.mark.parametrize("block", BLOCKS, ids=str)
 @pytest.mark.parametrize("way", ["exception", "rollback", "undo", "person"])
 @scene

@@ -90,6 +90,7 @@ def _when(record: LogRecord) -> int | None:
         return None
 
 
+@pytest.mark.rotating(one_in=3, each="damage")
 @pytest.mark.parametrize("damage", [_flip, _drop, _double, _swap, _shorten, _rekey, _cut], ids=lambda d: d.__name__[1:])
 @pytest.mark.parametrize("topic", [DECISIONS, *NAMES])
 def test_no_damage_to_decisions_or_inputs_is_passed_over_in_silence(topic: str, damage: Damage) -> None:

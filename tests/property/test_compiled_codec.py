@@ -170,6 +170,7 @@ def one_field(field_type: Any) -> Rig:
 each_schema = pytest.mark.parametrize("name", sorted(SCHEMAS))
 
 
+@pytest.mark.rotating(one_in=3)
 @pytest.mark.parametrize("kind", KINDS)
 @each_schema
 @pytest.mark.once
@@ -248,6 +249,7 @@ def check_any_bytes(tested: Rig, raw: bytes) -> None:
     assert tested.to_object(fastavro.schemaless_reader(io.BytesIO(raw), tested.for_fastavro, None)) == value
 
 
+@pytest.mark.rotating(one_in=3)
 @each_schema
 @pytest.mark.once
 @settings(max_examples=300, deadline=None)
@@ -261,6 +263,7 @@ def test_random_bytes_give_a_value_or_decode_error(name: str, raw: bytes) -> Non
 MUTATION = st.tuples(st.sampled_from(["set", "insert", "delete"]), st.integers(0, 1 << 16), st.integers(0, 255))
 
 
+@pytest.mark.rotating(one_in=3)
 @each_schema
 @pytest.mark.once
 @settings(max_examples=300, deadline=None)

@@ -52,6 +52,7 @@ def test_a_sound_log(tmp_path: Path) -> None:
         assert found.to_json() == prove(archive).to_json()
 
 
+@pytest.mark.rotating(one_in=3, each="damage")
 @pytest.mark.parametrize("damage", ["flip", "drop", "swap", "shorten", "rekey", "cut"])
 @pytest.mark.parametrize("topic", [DECISIONS, *NAMES])
 def test_a_damaged_log(topic: str, damage: str, tmp_path: Path) -> None:

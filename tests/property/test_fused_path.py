@@ -231,12 +231,14 @@ def test_random_and_damaged_events() -> None:
     assert all(met[case.verdict, case.reason, case.has_dispatch, case.is_orphan] for case in CASES)
 
 
+@pytest.mark.rotating(one_in=4)
 @pytest.mark.once
 @pytest.mark.parametrize("seed", range(100, 104))
 def test_many_random_and_damaged_events(seed: int) -> None:
     live_at_random(seed, 5_000, on_disk=seed % 2 == 0)
 
 
+@pytest.mark.rotating(one_in=4)
 @pytest.mark.once
 @pytest.mark.parametrize("name", STORIES)
 def test_each_damage_of_each_byte_of_an_event(name: str) -> None:

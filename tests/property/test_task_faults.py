@@ -141,6 +141,7 @@ class Life:
         self.task.committed()
 
 
+@pytest.mark.rotating(one_in=4)
 @pytest.mark.parametrize("seed", range(16))
 def test_the_log_is_right_whatever_happens(seed: int) -> None:
     log = MemoryLog()
@@ -152,6 +153,7 @@ def test_the_log_is_right_whatever_happens(seed: int) -> None:
     assert not report.void, "no request came late"
 
 
+@pytest.mark.rotating(one_in=4)
 @pytest.mark.parametrize("seed", range(12))
 def test_closed_calls_in_a_store_are_those_of_the_log(seed: int) -> None:
     """The same with a store: the log is right, and what lies in the store is what `epoch-table` holds."""

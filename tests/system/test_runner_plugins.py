@@ -51,6 +51,16 @@ def test_each_run_has_the_regression_seeds_and_a_share_for_each_framework(tmp_pa
     assert len(seen) == 10
 
 
+def test_the_files_of_a_group_take_turns_whole(tmp_path, monkeypatch):
+    source = "import pytest\npytestmark = pytest.mark.rotating(files='x')\ndef test_a(): pass\ndef test_b(): pass"
+    (tmp_path / "test_other.py").write_text(source)
+    runs = []
+    for number in ("7", "8"):
+        monkeypatch.setenv(rotation.VARIABLE, number)
+        runs.append(re.findall(r"(\w+)\.py::\w+ PASSED", run_pytest(tmp_path, source, "rotation")))
+    assert sorted(runs) == [["test_it"] * 2, ["test_other"] * 2]
+
+
 @pytest.mark.parametrize("count", [1, 3, 5, 23])
 def test_consecutive_shares_cover_all_cases_and_none_is_empty(count, monkeypatch):
     names = set(map(str, range(count)))

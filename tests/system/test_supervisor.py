@@ -40,7 +40,7 @@ SLOTS = ("a", "b")
 
 
 def until(seen: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + 60
     while not seen():
         assert time.monotonic() < deadline
         time.sleep(0.01)

@@ -74,7 +74,9 @@ def open_transaction(
     cluster: Cluster, topic: str, partition: int, records: Iterable[tuple[bytes, bytes | None]]
 ) -> Iterator[Producer]:
     """The same in a transaction that stays open, for the test to commit or abort."""
-    producer = Producer({"bootstrap.servers": cluster.bootstrap_servers, "transactional.id": f"{topic}.by-hand"})
+    # By default the broker aborts it after a minute, which a test can take on a busy machine.
+    options = {"transactional.id": f"{topic}.by-hand", "transaction.timeout.ms": 300_000}
+    producer = Producer({"bootstrap.servers": cluster.bootstrap_servers, **options})
     producer.init_transactions(30)
     producer.begin_transaction()
     _produce(producer, topic, partition, records)

@@ -2,6 +2,7 @@
 
     @pytest.mark.rotating                              # a fifth of the test's cases
     @pytest.mark.rotating(one_in=3, each="framework")  # a third of each framework's cases
+    pytestmark = pytest.mark.rotating(files="peers")   # a fifth of the files in this group, each one whole
 
 `EPOCHFENCE_TEST_ROTATION` is a number that chooses the share. `one_in` consecutive numbers cover all cases. The runner
 of the suites derives it from the commit. If it is `all` or not set, as in plain pytest, every case runs.
@@ -13,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from hashlib import sha256
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -43,16 +45,31 @@ def choose(names: Iterable[str], one_in: int = ONE_IN) -> set[str]:
     return {name for index, name in enumerate(shuffled) if index % shares == int(rotation) % shares}
 
 
+class _Case(NamedTuple):
+    """A test or a file, and the matrix whose cases it takes turns with."""
+
+    name: str
+    matrix: str
+    one_in: int
+
+
+def _find_case(item: pytest.Function, one_in: int = ONE_IN, each: str = "", files: str = "") -> _Case:
+    if files:
+        return _Case(item.path.name, files, one_in)
+    test = item.nodeid.partition("[")[0]
+    value = item.callspec.params[each] if each else None
+    return _Case(item.nodeid, f"{test} {value!r}", one_in)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
-    matrices = defaultdict(set)
+    cases = {}
     for item in items:
         if mark := item.get_closest_marker("rotating"):
-            value = repr(item.callspec.params[mark.kwargs["each"]]) if "each" in mark.kwargs else None
-            test = item.nodeid.partition("[")[0]
-            matrices[test, value, mark.kwargs.get("one_in", ONE_IN)].add(item.nodeid)
-    left_out = set()
-    for (_, _, one_in), names in matrices.items():
-        left_out |= names - choose(names, one_in)
-    if left_out:
-        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in left_out])
-        items[:] = [item for item in items if item.nodeid not in left_out]
+            cases[item] = _find_case(item, *mark.args, **mark.kwargs)
+    matrices = defaultdict(set)
+    for case in cases.values():
+        matrices[case.matrix, case.one_in].add(case.name)
+    chosen = {name for (_, one_in), names in matrices.items() for name in choose(names, one_in)}
+    if left_out := {item for item, case in cases.items() if case.name not in chosen}:
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]

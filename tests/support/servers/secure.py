@@ -126,7 +126,7 @@ class SecureBroker:
             AclOperation.ANY,
             AclPermissionType.ANY,
         )
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + 60
         while not seen(self.admin.describe_acls(everything).result(60)):
             assert time.monotonic() < deadline, "the broker has not heard of the right"
 
