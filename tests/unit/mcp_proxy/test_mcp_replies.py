@@ -114,11 +114,11 @@ def test_a_servers_own_timeout_is_in_doubt_unless_it_is_declared_harmless(error:
 @pytest.mark.parametrize(
     ("error", "argument"),
     [
-        ("ENOENT: no such file '/work/timeout/a.txt'", "a.txt"),
+        ("ENOENT: no such file 'notes/timeout/a.txt'", "a.txt"),
         ("cannot open timeout.txt", ""),
         ("no match for:\nraise TimeoutError('timed out')", "raise TimeoutError('timed out')"),
         ("label 'timed out' exists", "timed out"),
-        ("cannot rename '/work/timed-out'", "timed-out"),
+        ("cannot rename 'notes/timed-out'", "timed-out"),
         ("Entity with name Request timeout not found", "Request timeout"),
         ("no such column: timeout", "UPDATE jobs SET timeout = 1"),
         ("timeout must be positive", ""),

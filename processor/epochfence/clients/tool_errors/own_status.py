@@ -49,4 +49,4 @@ def _list_literals(function: FunctionType) -> list[object]:
     instructions = list(dis.get_instructions(function))
     if any(instruction.opname == "COMPARE_OP" for instruction in instructions):
         return []
-    return [instruction.argval for instruction in instructions if instruction.opname.startswith("LOAD_")]
+    return [each.argval for each in instructions if each.opname.startswith(("LOAD_", "RETURN_CONST"))]
