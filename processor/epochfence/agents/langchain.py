@@ -126,7 +126,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
         async def execute() -> Any:
             with _counting_tries(request):
-                return _judged(await handler(request))
+                return _judged(await handler(request), request)
 
         call = self._call_of(request, self._tool_of(request.tool, "_arun"))
         try:
@@ -138,7 +138,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             history = history_of(request.state, request.runtime.config)
             with _ending_the_run():
                 await restoring.end_turn(self._fence, history, history.bookmark)
-        return _marked(answer)
+        return _marked(answer, request)
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
         """Run a tool call of the model in the fence. A restored call gets its recorded answer instead."""
@@ -150,7 +150,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
         def execute() -> Any:
             with _counting_tries(request):
-                return _judged(handler(request))
+                return _judged(handler(request), request)
 
         call = self._call_of(request, self._tool_of(request.tool, "_run"))
         try:
@@ -162,7 +162,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             history = history_of(request.state, request.runtime.config)
             with _ending_the_run():
                 restoring.end_turn_blocking(self._fence, history, history.bookmark)
-        return _marked(answer)
+        return _marked(answer, request)
 
     async def arun_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
         """For a hand-written tool node, in place of `tool.ainvoke(call)`. Invalid arguments give an error message."""
@@ -459,29 +459,32 @@ def _has_artifact(tool: object) -> bool:
     return getattr(tool, "response_format", None) == "content_and_artifact"
 
 
-def _judged(answer: ToolOutput) -> ToolOutput | ErrorAnswer:
+def _judged(answer: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
     site = call_sites.current()
     if site is not None and not site.asked[-1].requests:
-        for message in _list_tool_messages(answer):
+        for message in _list_tool_messages(answer, request):
             message.response_metadata[NO_FENCED_CALL] = True
     if isinstance(answer, ToolMessage) and answer.status == "error":
         return ErrorAnswer(answer)
     return answer
 
 
-def _marked(answer: ToolOutput) -> ToolOutput:
-    for message in _list_tool_messages(answer):
+def _marked(answer: ToolOutput, request: ToolCallRequest) -> ToolOutput:
+    for message in _list_tool_messages(answer, request):
         message.response_metadata[ANSWERED] = True
     return answer
 
 
-def _list_tool_messages(answer: ToolOutput) -> list[ToolMessage]:
-    messages: Any = answer
-    if isinstance(answer, Command) and isinstance(answer.update, Mapping):
-        messages = answer.update.get("messages")
+def _list_tool_messages(answer: ToolOutput, request: ToolCallRequest) -> list[ToolMessage]:
+    """The message that answers this request, if there is one. The Command of a handoff also carries older ones."""
+    if isinstance(answer, ToolMessage):
+        return [answer]
+    update = getattr(answer, "update", None)
+    messages = update.get("messages") if isinstance(update, Mapping) else []
     if not isinstance(messages, list):
         messages = [messages]
-    return [message for message in messages if isinstance(message, ToolMessage)]
+    answers = [message for message in messages if isinstance(message, ToolMessage)]
+    return [message for message in answers if message.tool_call_id == request.tool_call["id"]][-1:]
 
 
 def _refusal(request: ToolCallRequest, error: NotDone) -> ToolMessage:

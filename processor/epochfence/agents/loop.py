@@ -337,18 +337,23 @@ class ToolLoop:
             return History(self._conversation)
         return History(self._conversation, turn=self._turn_of(self._format.read(self._messages)))
 
+    def _is_exclusive_first_turn(self) -> bool:
+        """`after` is also None if the program has left it out, so the messages must agree."""
+        kinds = [message.kind for message in self._format.read(self._messages)]
+        return self._run is not None and MessageKind.MODEL not in kinds
+
     async def rewind(self) -> TakenBack:
         """Roll back the calls that were made after the turn `after`, or else after `messages`, an earlier history.
 
         Raises UsageError, and undoes nothing, if the log does not show that place.
         """
-        if self._ids is not None and (self._ids.after is not None or self._run is not None):
+        if self._ids is not None and (self._ids.after is not None or self._is_exclusive_first_turn()):
             return await self._fence.rollback(self._conversation, after_turn=self._ids.after)
         return await restoring.rollback_to(self._fence, self._history(is_earlier=True))
 
     def rewind_blocking(self) -> TakenBack:
         """`rewind` for a program without an event loop."""
-        if self._ids is not None and (self._ids.after is not None or self._run is not None):
+        if self._ids is not None and (self._ids.after is not None or self._is_exclusive_first_turn()):
             return self._fence.rollback_blocking(self._conversation, after_turn=self._ids.after)
         return restoring.rollback_to_blocking(self._fence, self._history(is_earlier=True))
 

@@ -144,6 +144,11 @@ async def test_a_loop_may_rewind_before_it_begins(shop):
     await loop.call("book", {"seat": 2}, response_id="r", tool_call_id="c")
     assert chat.seats.starts == [2]
 
+    kept = [{"role": "user", "content": "Please"}, {"role": "assistant", "content": "Done"}]
+    with pytest.raises(UsageError):
+        await ToolLoop(chat.other, "chat", kept, [], turn="m3", exclusive=True).rewind()
+    assert chat.seats.taken == [2]
+
 
 @scene
 async def test_the_blocking_forms_raise_too(shop):
@@ -236,3 +241,18 @@ async def test_a_late_deny_within_a_plain_tool_hides_nothing(shop):
     await decide(True)
     await decide(False)
     assert ["book" in request for request in model.requests] == [False, False, True]
+
+
+@scene
+async def test_a_handoff_does_not_vouch_for_the_older_answers_that_it_carries(shop):
+    require("langchain")
+    from tests.support.frameworks.on_langchain import Command, ToolMessage
+
+    older = ToolMessage("Stopped", tool_call_id="older")
+
+    async def helper(request: str):
+        """Hand over."""
+        return Command(update={"messages": [older, ToolMessage("handed over", tool_call_id=HELP.tool_call_id)]})
+
+    await LangChain().run(await shop.open(), [helper], Model(HELP), {})
+    assert older.response_metadata == {}
