@@ -8,6 +8,8 @@ from tests.support.seeded.run import run_seed
 
 SEEDS = 300
 BLOCK = 50
+FULL_DISK_SEED = 56
+"""The search for that bug begins at a seed that shows it, to save time."""
 
 
 def failing(seeds: range) -> dict[int, list[str]]:
@@ -23,4 +25,4 @@ def test_seeded_runs_on_a_file_hold_every_property(first: int) -> None:
 
 def test_a_processor_that_takes_nothing_back_when_the_disk_is_full_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FilePartition, "undo", FilePartition._clear)
-    assert any(run_seed(seed, SeededFileCluster).problems for seed in range(SEEDS))
+    assert any(run_seed(seed, SeededFileCluster).problems for seed in range(FULL_DISK_SEED, SEEDS))

@@ -88,6 +88,7 @@ def as_plain(value, *, exact):
     return repr(value) if exact and type(value).__name__ != "Role" else str(value)
 
 
+@pytest.mark.rotating(one_in=2)
 @pytest.mark.parametrize("first_seed", [0, 1000])
 @scene
 async def test_any_change_gives_the_right_value_a_refusal_or_a_person(shop, first_seed):

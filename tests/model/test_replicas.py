@@ -21,7 +21,7 @@ def broken(runs):
     return (str(played) for played in runs if not played.keeps_the_promise)
 
 
-@pytest.mark.rotating
+@pytest.mark.rotating(one_in=8, each="stop")
 @pytest.mark.parametrize("scene", SCENES)
 @pytest.mark.parametrize("stop", STOPS)
 def test_the_shop_holds_what_the_callers_were_told(scene, stop):

@@ -91,6 +91,7 @@ def test_every_fault_and_every_ending_occurs_in_the_seeded_runs() -> None:
     assert not seldom
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("broken", ROOM)
 def test_the_seeded_runs_notice_each_bug(broken: str) -> None:
     first = RARE.get(broken, 0)

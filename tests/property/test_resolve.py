@@ -107,6 +107,7 @@ def test_another_writers_value_becomes_our_class_as_the_official_package_reads_i
     assert isinstance(value.policy, Policy)
 
 
+@pytest.mark.rotating(one_in=3)
 @pytest.mark.parametrize("name", sorted(SCHEMAS))
 @settings(max_examples=200, deadline=None)
 @given(raw=st.binary(max_size=300) | st.lists(st.sampled_from(b"\x00\x01\x02\x04\x80\xff"), max_size=200).map(bytes))

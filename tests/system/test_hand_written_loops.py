@@ -29,6 +29,7 @@ def test_a_provider_accepts_each_request_of_a_loop_with_accidents(client, seed):
         talk_at_random(Drives, provider, seed * len(CLIENTS_OF_LOOPS) + CLIENTS_OF_LOOPS.index(client))
 
 
+@pytest.mark.rotating(one_in=2)
 @pytest.mark.parametrize("client", PROGRAMS)
 def test_a_program_that_is_killed_after_its_booking_books_once(client, tmp_path):
     codes = []

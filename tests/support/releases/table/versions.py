@@ -40,12 +40,6 @@ def play_on(package: Path, patterns: Sequence[str]) -> str:
     return json.dumps(report["outcomes"])
 
 
-def play_release(commit: str, patterns: Sequence[str]) -> str:
-    with tempfile.TemporaryDirectory() as folder:
-        play = partial(play_on, unpack_commit(commit, Path(folder)), patterns)
-        return play() if patterns else play_once(commit, play)
-
-
 def parse_outcomes(report: str) -> dict[str, Outcome]:
     return {
         row: Outcome(effects, [Answer(*answer) for answer in answers], alerts, waited_s)
@@ -54,8 +48,11 @@ def parse_outcomes(report: str) -> dict[str, Outcome]:
 
 
 def play_table(patterns: Sequence[str] = ()) -> Table:
-    with ThreadPoolExecutor() as pool:
-        reports = {release: pool.submit(play_release, commit, patterns) for release, commit in RELEASES.items()}
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
+        reports = {}
+        for release, commit in RELEASES.items():
+            play = partial(play_on, unpack_commit(commit, Path(folder, release)), patterns)
+            reports[release] = pool.submit(play) if patterns else pool.submit(play_once, commit, play)
         reports[THIS_TREE] = pool.submit(play_on, ROOT / "processor", patterns)
     return {version: parse_outcomes(report.result()) for version, report in reports.items()}
 
