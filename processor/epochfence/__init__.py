@@ -16,6 +16,6 @@ else:
     __getattr__, __dir__ = import_when_used(__name__, _NAMES)
 
 __all__ = ["Fence", "NotDone", "connect", "fenced", "is_refusal", "this_call"]
-__version__ = "0.6.0"
+__version__ = "0.7.0.dev0"
 
 keep_earlier_names()
