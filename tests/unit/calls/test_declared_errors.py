@@ -223,3 +223,12 @@ def test_a_replay_tells_namesakes_apart_by_their_modules():
     assert type(rebuilt_error(stored_error(no_stock(), (base,)) | moved, (base,))) is base
     unique = type("SoldOut", (base,), {})
     assert type(rebuilt_error(stored_error(unique(), (base,)) | moved, (base,))) is unique
+
+
+@pytest.mark.parametrize("body", [b"<h1>Bad Gateway</h1>", b"", b"\xff\xfe\xfd"])
+def test_a_declared_value_error_covers_bad_json_in_an_argument_but_not_in_a_response(body):
+    declared = NoEffectDeclaration("book", (ValueError,))
+    for parse, is_covered in ((lambda: json.loads(body), True), (httpx.Response(502, content=body).json, False)):
+        with pytest.raises((json.JSONDecodeError, UnicodeDecodeError)) as raised:
+            parse()
+        assert declared.covers(raised.value) == is_covered

@@ -23,6 +23,7 @@ from epochfence.clients.tool_errors.responses import (
     HttpResponse,
     hints_at_server_error,
     http_response_of,
+    is_unreadable_response,
     may_follow_resend,
     smtp_reply_of,
     sqlstate_of,
@@ -207,6 +208,8 @@ def _kind_in_unknown_sdk(error: BaseException, response: HttpResponse) -> ErrorK
 
 
 def _kind_by_class(error: BaseException) -> ErrorKind:
+    if is_unreadable_response(error):
+        return ErrorKind.LOST
     kind = _row_of_class(error)
     return ErrorKind.LOST if kind is ErrorKind.TRANSIENT and may_follow_resend(error) else kind
 

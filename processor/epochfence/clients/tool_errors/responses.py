@@ -188,6 +188,15 @@ _KNOWN_RETRIES: dict[str, Callable[[Any], HttpResponse]] = {
 }
 
 
+def is_unreadable_response(error: BaseException) -> bool:
+    """Whether a client's `response.json()` has raised. Most clients let the parser's own ValueError through."""
+    if not isinstance(error, ValueError):
+        return False
+    return any(
+        frame.f_code.co_qualname.endswith("Response.json") for frame, _ in traceback.walk_tb(error.__traceback__)
+    )
+
+
 def may_follow_resend(error: BaseException) -> bool:
     """Whether a library may have sent the request before this failure to connect. Only the traceback shows that.
 
