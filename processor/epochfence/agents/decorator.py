@@ -257,7 +257,10 @@ def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: st
                 "refused": "the answer",
             }
             what = given.get(option, "a dict of the tool's arguments")
-            raise UsageError(f"{option} is called with one argument, {what}: {error}") from None
+            fix = ""
+            if option in ("undo", "lookup"):
+                fix = f". Write {option}=lambda undo: function(…), with values from undo.args and undo.uuid"
+            raise UsageError(f"{option} is called with one argument, {what}: {error}{fix}") from None
 
 
 def _behind_the_fence(tool: FencedTool) -> Any:

@@ -61,7 +61,9 @@ def _format_fix(option: str, callback: object, name: str, tool_parameters: list[
     callee = getattr(callback, "__name__", "")
     callee = callee if callee.isidentifier() else "function"
     value = f'undo.args["{name}"]' if name in tool_parameters else "undo.uuid"
-    others = "" if name in tool_parameters else ", or pass it a part of undo.args"
+    others = ", or pass it a part of undo.args"
+    if name in tool_parameters:
+        others = f", and match by undo.uuid too if another call can have the same {name}"
     return f"write {option}=lambda undo: {callee}({value}){others}. If it does take the Undo, annotate it so"
 
 

@@ -138,3 +138,8 @@ def test_the_log_names_the_authors_line_of_a_failure_in_a_library(in_doubt, capl
     run(main())
     named = re.findall(r' at="test_undo_signature.py:\d+ in (\w+)" raised_at="decoder.py', caplog.text)
     assert set(named) == {"order", "cancel", "search"}
+
+
+def test_an_undo_with_several_of_the_tools_parameters_is_shown_the_fix():
+    with pytest.raises(UsageError, match=r"undo=lambda undo: .*undo.uuid"):
+        fenced(undo=lambda seat, row: None)
