@@ -155,6 +155,7 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	done
 	@$(BIN)/python -m tests.support.black_box
 	@$(BIN)/python -m tests.support.black_box --reused-ids
+	@$(BIN)/python -m tests.support.black_box --obedient
 	@$(BIN)/python -m tests.support.black_box --operator --seeds 1000
 
 seeds: setup ## Run the deterministic simulation with fault injection: 5,000 seeds in a few minutes (SEEDS=100)

@@ -35,7 +35,7 @@ def test_a_late_call_is_left_standing_without_the_fence_alone(tmp_path: Path) ->
         assert probed.returncode == 0, probed.stderr
         without, fenced = probed.stdout.decode().split("With the fence")
         assert "the effect was LEFT STANDING" in without
-        assert "is told: book does not count as done" in fenced
+        assert "is told: book was not done" in fenced
         assert re.search(r"server  gets cancel_booking .*\n.*cancel_booking says: free\n  the undo has run", fenced)
         assert "has proved nothing" in fenced
         assert "nothing was left" not in fenced

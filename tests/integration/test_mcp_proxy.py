@@ -155,7 +155,9 @@ def test_a_batch_does_not_go_round_the_fence(seats: Fence, client: Client) -> No
 
 def test_a_late_call_is_undone_with_the_values_of_its_late_answer(seats: Fence, client: Client) -> None:
     said = too_late(client, "book-soon", seat="late", say_when="late is said")
-    assert "Whatever it did is being undone. Do not call it again" in said
+    assert (
+        "Any partial or late effect is being undone automatically, so do not undo it yourself. You may retry it" in said
+    )
     until(lambda: "late" in seats.held(), "the seat to be taken")
     seats.let("late is said")
     until(lambda: "late" not in seats.held(), "the seat to be free")
@@ -189,7 +191,7 @@ def test_a_call_like_one_that_is_being_undone_waits_for_that(seats: Fence, clien
     too_late(client, "book-seat", seat="again", take_when="again is taken")
     refused = words(client.call("book-seat", seat="again"))
     assert "an earlier call on the same object is not over yet: the call " in refused
-    assert refused.endswith("Nothing was done.")
+    assert refused.endswith("Nothing was done. You may call it again, which waits once more.")
     seats.let("again is taken")
     until(lambda: "free again" in seats.done(), "the undo")
     until(lambda: "isError" not in client.call("book-place", seat="again"), "its turn")
@@ -238,7 +240,7 @@ def test_an_error_that_certainly_did_nothing_is_the_servers_own(
 
 def test_nobody_knows_what_a_failed_call_has_done(client: Client) -> None:
     said = words(client.call("book-known", seat="error", fail="503"))
-    assert said.startswith("It is not known whether book-known was done: it failed: 503.")
+    assert said.startswith("It is not known whether book-known was done: it failed (503).")
 
 
 def test_an_error_in_time_is_the_servers_answer_and_nothing_is_undone(seats: Fence, client: Client) -> None:
@@ -439,7 +441,7 @@ def test_without_a_log_only_fenced_tools_are_refused(tmp_path: Path) -> None:
             said = words(client.call("book-soon", seat="1"))
             assert time.monotonic() - began_s < 5
             assert said.startswith("book-soon was not started: the fence cannot be reached: ")
-            assert said.endswith("Nothing was done.")
+            assert said.endswith("Nothing was done. You may call it again, which waits once more.")
             assert fence.held() == []
             status = fence.verb("status")
             assert status.returncode == 3

@@ -87,7 +87,7 @@ def test_only_what_a_late_call_has_made_is_undone(tmp_path: Path) -> None:
         with stopped(fence.server_pid()):
             late = await call(client, "create_entities", entities("old", "new"))
         assert late.is_error
-        assert "Whatever it did is being undone" in said(late)
+        assert "Any partial or late effect is being undone" in said(late)
         await asyncio.to_thread(until, lambda: "open calls: 0" in fence.verb("status").stdout, "the undo")
         assert await names() == ["old"]
 
@@ -107,7 +107,7 @@ def test_a_file_that_was_overwritten_too_late_is_written_back(tmp_path: Path) ->
     async def scene(client: Client) -> None:
         hold.touch()
         late = await call(client, "write_file", {"path": str(notes), "content": "overwritten"})
-        assert "Whatever it did is being undone" in said(late)
+        assert "Any partial or late effect is being undone" in said(late)
         await asyncio.to_thread(until, lambda: notes.read_text("utf-8") == "overwritten", "the late write")
         hold.unlink()
         await asyncio.to_thread(until, lambda: notes.read_text("utf-8") == "years of notes", "the notes to be back")

@@ -51,7 +51,7 @@ def test_a_late_call_to_a_server_with_a_url_is_undone(fence: Fence) -> None:
         assert "reference" in words(client.call("book", seat="1"))
         while "not started" in (said := words(client.call("book-soon", seat="2", say_when="said"))):
             pass
-        assert "Whatever it did is being undone" in said
+        assert "Any partial or late effect is being undone" in said
         until(lambda: fence.held() == ["1", "2"], "the seat to be taken")
         fence.let("said")
         until(lambda: fence.held() == ["1"], "the seat to be free")
@@ -88,7 +88,7 @@ def test_a_client_on_http_is_fenced(tmp_path: Path, mode: str) -> None:
             while (result := await client.call_tool("book-soon", {"seat": "1", "say_when": "said"})).is_error:
                 if "not started" not in result.content[0].text:
                     break
-            assert "Whatever it did is being undone" in result.content[0].text
+            assert "Any partial or late effect is being undone" in result.content[0].text
             await asyncio.to_thread(until, lambda: fence.held() == ["1"], "the seat to be taken")
             fence.let("said")
             await asyncio.to_thread(until, lambda: fence.held() == [], "the seat to be free")
@@ -141,7 +141,7 @@ def test_a_client_that_gives_each_request_one_id_gets_its_own_answers(tmp_path: 
         assert [one.result() for one in both] == ["sent", "free"]
         while "not started" in (said := call(url, "book-soon", seat="1", say_when="said")):
             pass
-        assert "Whatever it did is being undone" in said
+        assert "Any partial or late effect is being undone" in said
         assert call(url, "free_seat", seat="2") == "free"
         fence.let("said")
         until(lambda: fence.held() == [], "the seat to be free")

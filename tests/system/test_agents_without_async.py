@@ -79,7 +79,7 @@ def test_a_plain_agent_with_a_plain_tool(agent: Callable[[Fence, Any], list[str]
     with Fence.start([book], connection=MemoryCluster().connect()) as fence:
         told = agent(fence, book)
     assert told[0] == "seat 12 is yours"
-    assert "book was not done: it failed (ConnectionError)" in told[1]
+    assert "book was not done: it failed (ConnectionError" in told[1]
     assert list(seats.values()) == [12]
 
 
@@ -103,7 +103,7 @@ def test_a_plain_tool_runs_on_after_a_timeout_of_its_framework_and_is_undone_whe
         agent = Agent(on_pydantic_ai.scripted([ASKS[0], "done"]), tools=tools, capabilities=[FenceCapability(fence)])
         ended = agent.run_sync("a seat, please")
         has_run_ended.set()
-    assert "Do not call it again" in str(ended.all_messages())
+    assert "is being undone" in str(ended.all_messages())
     assert seats == {}
 
 

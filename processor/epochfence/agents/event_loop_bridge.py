@@ -29,6 +29,7 @@ class CoreHandle:
     callers_of_keys: Counter[str] = field(default_factory=Counter)
     """The number of callers that wait for each key."""
     steps: StepOutcomes = field(default_factory=StepOutcomes)
+    show_errors: bool = True
 
     def soon(self, function: Callable[[], object]) -> None:
         """Call a function in the fence's event loop, before any work that is handed over later."""

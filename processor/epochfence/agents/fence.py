@@ -82,6 +82,7 @@ class Options(TypedDict, total=False):
     wait_timeout_ms: int
     on_attention: AttentionFunction | None
     close_timeout: float | None
+    show_errors: bool
 
 
 class Fence(WholeRuns):
@@ -136,6 +137,7 @@ class Fence(WholeRuns):
         wait_timeout_ms: int = WAIT_TIMEOUT_MS,
         on_attention: AttentionFunction | None = None,
         close_timeout: float | None = None,
+        show_errors: bool = True,
     ) -> "AsyncIterator[Fence]":
         """Open a fence around all fenced functions of the program. So it can also undo the calls of earlier processes.
 
@@ -149,6 +151,7 @@ class Fence(WholeRuns):
         - `on_attention`: gets the `epochfence.stories.Story` of each call that needs an operator, at least once.
         - `close_timeout`: the most seconds for the close. Another replica or the next start does what is left. Without
           it, the close waits for running tools, and for up to a minute for the undos.
+        - `show_errors`: False shows a model only the class of an exception that `no_effect` does not declare.
 
         Raises UsageError if a function is not under `fenced`, or if its `undo` is missing.
         """
@@ -167,7 +170,7 @@ class Fence(WholeRuns):
             # This is removed last, because a tool that still runs at the end may make inner calls.
             listed = stack.enter_context(ExitStack())
             calls = await stack.enter_async_context(opening)
-            fence = cls(CoreHandle(calls, Home()), agent, declared, owners)
+            fence = cls(CoreHandle(calls, Home(), show_errors=show_errors), agent, declared, owners)
             listed.callback(fence._monitor.note_closed)
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
             if any(tool.key is not None for tool in declared.values()):

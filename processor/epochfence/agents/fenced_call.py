@@ -6,7 +6,9 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, NoReturn, TypeVar
 
 from epochfence.agents.event_loop_bridge import CoreHandle
@@ -14,6 +16,7 @@ from epochfence.agents.history.model_messages import (
     FenceAwayError,
     NotDone,
     answer_lost,
+    busy,
     given_up,
     no_effect,
 )
@@ -34,19 +37,22 @@ from epochfence.agents.values.answers import (
     stored_answer,
 )
 from epochfence.agents.values.arguments import Given
-from epochfence.agents.values.error_masking import is_client
+from epochfence.agents.values.error_masking import Mask, fragments_in, is_client
+from epochfence.agents.values.error_summaries import summarize_error
 from epochfence.agents.values.serialization import (
     StoredValue,
     ValueChangedError,
     json_form,
     lacks_parts,
 )
-from epochfence.agents.values.stored_errors import rebuilt_error, refusal_text, stored_error, text_for_model
+from epochfence.agents.values.stored_errors import rebuilt_error, stored_error, text_for_model
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
+from epochfence.calls.advice.rules import CallFacts
 from epochfence.calls.call_log import read
 from epochfence.calls.exclusive_runs import RUN_ID, SupersededError
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError
-from epochfence.calls.run_state import Phase, Run
+from epochfence.calls.rollback import TakenBackInPartError
+from epochfence.calls.run_state import Run
 from epochfence.calls.runtime import Started
 from epochfence.calls.transactions import InnerCall
 from epochfence.clients.function_runner import NoEffect, OfLoop, end_of, freeing_slot, needs_thread, records_messages
@@ -132,6 +138,7 @@ class FencedCall:
         """The error that the caller gets in place of NotDone, because `no_effect` covers it."""
         self._was_awaitable = False
         self._conflict: KeyConflict | None = None
+        self._facts = CallFacts()
         self._run: Run | None = None
         self.not_done: NotDone | None = None
         self.is_abandoned = self.has_ended = False
@@ -326,6 +333,7 @@ class FencedCall:
         try:
             self._started = await self._core.steps.wait(calls, started)
             self._conflict = started.call.conflict
+            self._facts = started.call.facts
         finally:
             self._is_waiting_in_home = False
             callers[self._key_id] -= 1
@@ -394,7 +402,8 @@ class FencedCall:
                 )
             else:
                 why = str(error)
-            self.not_done = no_effect(self.tool.name, None, why)
+            is_busy = isinstance(error, BusyError) and not isinstance(error, TakenBackInPartError)
+            self.not_done = busy(self.tool.name, why) if is_busy else no_effect(self.tool.name, None, why)
             raise self.not_done from cause
         except EpochfenceError:
             raise
@@ -602,14 +611,27 @@ class FencedCall:
         elif isinstance(outcome, Failed):
             error = no_effect(tool.name, outcome, self._why_no_effect(read(outcome.payload)))
         else:
-            has_started = ended.run is None or ended.run.phase is not Phase.NOT_STARTED
-            shares_uuid = ended.run is not None and ended.run.shares_uuid
-            has_undo = (tool.undo is not None and not shares_uuid) or not has_started
-            refusal = self._given.masked(refusal_text(cause))
-            is_followed = self._conversation is not None
-            error = given_up(tool.name, outcome, has_undo=has_undo, is_followed=is_followed, refusal=refusal)
+            error = given_up(tool.name, outcome, self._complete_facts(cause), show_errors=self._core.show_errors)
         error.__cause__ = cause
         return error
+
+    def _complete_facts(self, cause: BaseException | None) -> CallFacts:
+        """Add what only this caller knows to the facts from the log."""
+        facts = self._facts
+        if self._asked is not None and not self.is_direct:
+            facts = replace(facts, joins_equal_call=False)  # the tool around it may pass other arguments next time
+        if isinstance(cause, Exception):
+            self._guard_unlogged(cause)
+            logs_messages = records_messages(self._core.calls.log.connection)
+            facts = replace(facts, error=summarize_error(cause, self._mask, logs_messages=logs_messages))
+        elif facts.error is not None:
+            facts = replace(facts, error=facts.error._replace(message=self._mask(facts.error.message)))
+        return facts
+
+    def _mask(self, text: str) -> str:
+        """Mask the unlogged values of this call and of those within and around it, also where only a part shows."""
+        records = [SimpleNamespace(value=value) for value in self._unlogged() if not is_client(value)]
+        return str(Mask(fragments_in(records)).apply(self._given.masked(text)))
 
     def _why_no_effect(self, said: dict[str, Any]) -> str:
         """The stored message. If the log has only the error's class, the first caller still reads the reason."""
@@ -669,6 +691,8 @@ class FencedCall:
                 ended = await (calls.stop_waiting if self._outlives_its_caller else calls.take_back)(self._started)
         if ended is None or isinstance(ended.outcome, Failed):
             return None
+        if isinstance(self._started, Started):
+            self._facts = replace(self._started.call.facts, is_ended_by_framework=True)
         return self.failure(ended, self.error)
 
 

@@ -132,7 +132,18 @@ def _is_refusal(answer: Any, declared: FencedTool) -> bool:
 def _raise_unless_refused(error_answer: Any, declared: FencedTool) -> None:
     """Raise ToolReportedError for a server's error that a framework returns like a success, unless it is a refusal."""
     if not _is_refusal(error_answer, declared):
-        raise ToolReportedError
+        raise ToolReportedError(_read_error_text(error_answer))
+
+
+def _read_error_text(answer: Any) -> str:
+    """Each framework wraps the text of a server's error in its own parts."""
+    if isinstance(answer, list):
+        return " ".join(map(_read_error_text, answer))
+    for name in ("error", "content", "text"):
+        part = answer.get(name) if isinstance(answer, dict) else getattr(answer, name, None)
+        if part is not None:
+            return _read_error_text(part)
+    return answer if isinstance(answer, str) else ""
 
 
 @contextmanager

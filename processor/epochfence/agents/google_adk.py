@@ -322,6 +322,7 @@ def _history_of(
         inserts_earlier_calls=True,
         begins_run=True,  # only a new run adds a message of the user
         bypassed=_find_denied_calls(events, events[mark:]),
+        list_calls=partial(_list_calls, read, context),
     )
 
 
@@ -340,6 +341,12 @@ def _is_confirmed(decision: FunctionResponse) -> bool:
     if isinstance(fields.get("response"), str):
         fields = object_in(fields["response"]) or {}
     return bool(fields.get("confirmed"))
+
+
+def _list_calls(events: Sequence[Event], context: Context | None) -> list[tuple[str, str]]:
+    """The calls of other agents reach the model as texts, so they do not count."""
+    own = [event for event in events if context is not None and event.author == context.agent_name]
+    return [(call.id or "", call.name or "") for event in own for call in event.get_function_calls()]
 
 
 def _turn_of(events: Sequence[Event], context: Any) -> Turn | None:

@@ -168,6 +168,7 @@ class ToolLoop:
             answered=list(answered.elements()),
             said=[text_of(message.item) for message in messages if message.kind is not MessageKind.MODEL],
             tool_call_ids=names,
+            list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
             tools=self._tools,
             unanswered=rules.unanswered(messages),
             keeps_ids=False,

@@ -39,7 +39,7 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.missed_calls import Audience
-from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.history.model_messages import FenceAwayError, NotDone, mask_like_server
 from epochfence.agents.mcp_versions import (
     IS_VERSION_1,
     CallNext,
@@ -53,8 +53,11 @@ from epochfence.agents.mcp_versions import (
     subject_of,
 )
 from epochfence.agents.tool_options import FencedTool
+from epochfence.calls.advice.rules import Advice
+from epochfence.calls.advice.texts import ADVICE
 from epochfence.clients import call_ids
 from epochfence.clients.token import MCP_KEY, MCP_PREFIX
+from epochfence.clients.tool_errors.table import class_names
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -66,6 +69,8 @@ with extra("mcp"):
 MCP_CONVERSATION = f"{MCP_PREFIX}conversation"
 
 _MOST_BOOKMARKS = 10_000
+_ERRORS_FOR_CLIENTS = {"fastmcp.ToolError", "mcp.ToolError"}
+"""No server masks these."""
 _OWN_TYPES: TypeAdapter[Any] = TypeAdapter(ContentBlock | CallToolResult)
 
 
@@ -159,21 +164,27 @@ class McpToolRequest:
 
     async def around(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Run the tool in `Fence.around`. Raises MCPError if the log does not answer: that is no answer of the tool."""
+        error_texts: list[str] = []
 
         async def execute() -> Any:
-            result = await handler()
+            try:
+                result = await handler()
+            except Exception as error:
+                error_texts.append(str(error))
+                raise
             if is_error(result):
+                error_texts.extend(part.text for part in result.content if isinstance(part, TextContent))
                 return ErrorAnswer(result)
             return result
 
-        with _as_protocol_error():
+        with _as_protocol_error(), _masking_like_server(error_texts):
             return await self._fence.around(call, execute)
 
     async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:
         """`Fence.run` for this request. Programs written for version 0.2.0 may use it."""
         asks = (AsksClientError, InputRequiredResult)
         undo = not self.may_come_again
-        with _as_protocol_error():
+        with _as_protocol_error(), _masking_like_server([]):
             return await self._fence.run(
                 tool, arguments, execute, identity=lambda: self.identity, asks=asks, undo_if_cancelled=undo
             )
@@ -202,8 +213,22 @@ def conversation_of(name: str, *, client_id: str, subject: str | None) -> str:
 def _as_protocol_error() -> Iterator[None]:
     try:
         yield
+    except FenceAwayError as error:
+        advice = ADVICE[Advice.DO_NOT_REPEAT]
+        raise protocol_error(f"{error}. It is not known whether the call was done. {advice}") from error
     except EpochfenceError as error:
         raise protocol_error(str(error)) from error
+
+
+@contextmanager
+def _masking_like_server(error_texts: list[str]) -> Iterator[None]:
+    """The server has made `error_texts` from NotDone, so they show whether it masks the errors of this tool."""
+    try:
+        yield
+    except NotDone as error:
+        if _ERRORS_FOR_CLIENTS.isdisjoint(class_names(error.__cause__)):
+            mask_like_server(error, "\n".join(error_texts))
+        raise
 
 
 def _text_in(meta: Mapping[str, Any] | None, field: str) -> str | None:

@@ -388,7 +388,8 @@ def _history_of(
     parts = [part for message in messages[at + 1 :] for part in message.parts]
     answered = [(part.tool_call_id, part.tool_name or "") for part in parts if _is_answer(part)]
     said = [text for message in messages for part in message.parts for text in _texts_in(part)]
-    used = {part.tool_call_id for message in messages for part in message.parts if isinstance(part, ToolCallPart)}
+    calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
+    used = {call.tool_call_id for call in calls}
     successes = [call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES, ())]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
     return History(
@@ -403,6 +404,7 @@ def _history_of(
         turn=_turn_of(messages, ids),
         inserts_earlier_calls=ends_with_prompt,
         bypassed={part.tool_call_id for part in parts if isinstance(part, ToolReturnPart) and part.outcome == "denied"},
+        list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
     )
 
 

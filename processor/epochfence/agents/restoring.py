@@ -67,6 +67,7 @@ class History:
     - `answers_to`: the contents of the answers to a tool_call_id, unless they are known to have come from the fence.
     - `begins_run`: whether the run has not asked the model yet. Only then can a user's message be a resent one.
     - `bypassed`: the tool_call_ids of new answers that may not have come from their tools, such as a user's denial.
+    - `list_calls`: returns the id and the tool of each call that the model reads, oldest first. Only a note needs it.
     """
 
     conversation: str | None
@@ -86,6 +87,7 @@ class History:
     answers_to: AnswersTo | None = None
     begins_run: bool = False
     bypassed: Collection[str] = ()
+    list_calls: Callable[[], Sequence[tuple[str, str]]] = tuple
 
 
 @dataclass(frozen=True)
@@ -328,7 +330,7 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
     used_ids = set(history.tool_call_ids)
     unanswered = list(history.unanswered)
     found = Restored(missed.bookmark, can_recall=RECALL in (history.tools or ()))
-    lines = []
+    sentences: list[tuple[str | None, str]] = []
 
     def add(call: MissedCall, new_id: str | None, known_as: str | None = None) -> None:
         """An earlier call gets a note in any case, because a trim may drop all before the user's message."""
@@ -336,12 +338,12 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
             call = replace(call, note=history_rules.as_earlier(call.note))
             new_id = new_id and history_rules.earlier_id(new_id)
         if new_id is None or restore != "calls" or not _has_room_for(history, call):
-            lines.append(history_rules.about(known_as, call.note))
+            sentences.append((known_as, call.note))
             return
         used_ids.add(new_id)
         found.calls.append(replace(call, tool_call_id=new_id))
         if call.is_earlier or call.is_closed:
-            lines.append(history_rules.about(known_as if call.is_closed else None, call.note))
+            sentences.append((known_as if call.is_closed else None, call.note))
 
     for call in missed.calls:
         if _is_said(call.note, said) or (call.is_closed and _has_success(history, call)):
@@ -361,9 +363,13 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
         if _is_said(news.note, said) or not _is_for(news, said, has_call=tool_call_id is not None):
             continue
         if news.answered is None:
-            lines.append(history_rules.about(tool_call_id, news.note))
+            sentences.append((tool_call_id, news.note))
         elif not is_restored and not _has_success(history, news.answered):
             add(news.answered, answer_id, tool_call_id)
+    # A call that is restored now may stand before the note, and would shift the positions among its tool's calls.
+    shifted = {call.name for call in found.calls if call.is_earlier}
+    calls = [(call_id, tool) for call_id, tool in history.list_calls() if tool not in shifted] if sentences else []
+    lines = [history_rules.about(tool_call_id, sentence, calls) for tool_call_id, sentence in sentences]
     return _with_earlier_tries(found.with_lines(lines), missed.of_earlier_tries, history, restore)
 
 

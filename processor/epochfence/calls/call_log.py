@@ -173,6 +173,12 @@ class CallLog:
         with CallHistory(self.connection, call_id, with_reason=with_reason) as history:
             return await self._asked(history, call_id)
 
+    async def read_error_detail(self, call_id: str) -> str:
+        """The stored message of the error with which a call was given up. It may cost a search in the log."""
+        with CallHistory(self.connection, call_id, with_reason=False) as history:
+            await self._asked(history, call_id)
+            return await history.read_error_detail()
+
     async def _asked(self, history: CallHistory, call_id: str) -> Standing | None:
         """Send a question about a call, and return the state in its decision. None if there is no such call."""
         try:

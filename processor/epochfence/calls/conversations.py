@@ -1,8 +1,8 @@
 """Reads the news of a conversation for a history. Each call is told until its end, and each fact once:
 
 1. A call that the history lacks is told as it stands.
-2. A call that was told as under way, being undone or not known is told again at its end. If it needs an operator
-   before that, and its text did not say so, it is also told then.
+2. A call that was told as under way or not known is told again at its end. If it needs an operator before that, and
+   its text did not say so, it is also told then. A call that was told as not done is told again only if its undo fails.
 3. A success that is rolled back is told when its undo begins, and again at the end of the undo.
 4. A call that has ended without an effect may be made again, unless the conversation has done that already.
 5. A conversation that is told the success of another one's keyed call is also told its undo.
@@ -18,6 +18,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from epochfence.calls.advice.rules import NOT_DONE, CallFacts, EffectStatus, GivenUp, classify_effect
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import (
     CallLog,
@@ -87,6 +88,8 @@ class Seen(NamedTuple):
     undo: Opened | None
     number: int = 0
     """The number of `entry` in the conversation."""
+    facts: CallFacts = CallFacts()
+    """Set by `Calls.add_facts`."""
 
     @property
     def may_stand(self) -> bool:
@@ -248,13 +251,15 @@ class _ConversationReading:
             if isinstance(entry, CallTakenBack):
                 taken_back[entry.call_id] = Numbered(number, at_ms, entry)
             elif isinstance(entry, CallAwaited):
-                awaited.setdefault(entry.call_id, Numbered(number, at_ms, entry))
+                awaited[entry.call_id] = _entry_to_keep(awaited.get(entry.call_id), Numbered(number, at_ms, entry))
                 if entry.expects_person or number in self._old.without_end:
                     expecting_person.add(entry.call_id)
         for call_id, left in awaited.items():
             if call_id in delivered or self._is_told_as_lost(left):
                 continue
             state = await self._calls.state(call_id)
+            if left.entry.expects_undo and call_id not in expecting_person and is_absent(state):
+                continue
             if await self._subscribe_to_undo(state):
                 await self._read_awaited(left, state, expects_person=call_id in expecting_person)
             else:
@@ -400,6 +405,13 @@ class _ConversationReading:
             self._new.without_end.append(told.number)
 
 
+def _entry_to_keep(first: Numbered[CallAwaited] | None, later: Numbered[CallAwaited]) -> Numbered[CallAwaited]:
+    """A bookmark keeps one entry for each call. It must be one whose caller is owed the end, if there is any."""
+    if first is None or (first.entry.expects_undo and not later.entry.expects_undo):
+        return later
+    return first
+
+
 def _delivered(entries: list[ConversationEntry], is_lost: IsLost) -> set[str]:
     """The calls whose ends the history has as answers. An answer to a tool does not reach a caller outside of it."""
     awaited_at: dict[str, float] = {}
@@ -435,7 +447,9 @@ async def record_told(calls: CallLog, agent: str, conversation: str, told: Itera
             request = ledgers.conversation(conversation).parse(seen.entry)
             assert isinstance(request, CallRequested), "only a lost call is told before its end"
             awaited = CallAwaited(request.call_id, request.tool, agent, request.outer, request.note)
-            await ledger.append(replace(awaited, expects_person=isinstance(seen.state, Escalated)))
+            effect = classify_effect(seen.state, seen.facts) if isinstance(seen.state, GivenUp) else None
+            is_escalated = effect is EffectStatus.ESCALATED
+            await ledger.append(replace(awaited, expects_person=is_escalated, expects_undo=effect in NOT_DONE))
 
 
 async def calls_of(

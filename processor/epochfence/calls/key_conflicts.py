@@ -7,9 +7,10 @@ request enters no conversation and takes no hold. It only waits to see whether t
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from epochfence.calls.advice.texts import FLAGGED
 from epochfence.calls.call_log import CallLog, Standing, is_absent
 from epochfence.calls.identity import Identity, Key
-from epochfence.clients.outcomes import Cancelled
+from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Kept
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.logger import Log
 
@@ -40,11 +41,18 @@ class KeyConflict(NamedTuple):
 class KeyConflictError(EpochfenceError):
     """A request that refuses conflicts has met one. No tool has started. The message is for a model."""
 
-    def __init__(self, conflict: KeyConflict, earlier: Standing) -> None:
+    def __init__(self, conflict: KeyConflict, earlier: Standing, *, is_rolled_back: bool = False) -> None:
         self.earlier = earlier
-        super().__init__(
-            f"{conflict} Do not change the key to get around this: tell the user, and let the user decide."
-        )
+        if isinstance(earlier, Committed | Kept) and not is_rolled_back:
+            status = "The earlier call was done, with its own arguments, and its effect stands."
+        elif is_rolled_back:
+            status = "The earlier call is being rolled back, and its effect may still stand."
+        elif isinstance(earlier, Escalated):
+            status = f"It is not known whether the earlier call took effect. {FLAGGED}"
+        else:
+            status = "The earlier call is not over, and it is not known whether it will take effect."
+        advice = "Do not change the key to get around this, because that could duplicate it. Other work can go on."
+        super().__init__(f"{conflict} {status} {advice}")
 
 
 async def find_conflict(calls: CallLog, identity: Identity, state: Standing) -> KeyConflict | None:

@@ -11,6 +11,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from epochfence.calls import repetition_rules, used_keys
+from epochfence.calls.advice.facts import read_for_request
+from epochfence.calls.advice.rules import NOT_DONE, CallFacts, EffectStatus, GivenUp, classify_effect
 from epochfence.calls.call_log import Opened, Standing, is_absent, is_over, kind_of, known, ref_of
 from epochfence.calls.conversations import has_later_effect
 from epochfence.calls.earlier_call_wait import EarlierCallWait
@@ -77,6 +79,8 @@ class Call:
         """Whether the request waits for other calls. It may be cancelled then, because it has opened nothing."""
         self.conflict: KeyConflict | None = None
         """Set if the present run has this request's key and other arguments."""
+        self.facts = CallFacts()
+        """For the text about a call that has ended without a result."""
         self.is_cancelled = False
         self.is_to_be_given_up = False
         self._services = services
@@ -107,6 +111,8 @@ class Call:
         Raises BusyError, OuterCallEndedError, KeyConflictError, the error of `before`, the planner's errors, and
         ClusterError if the log does not answer.
         """
+        if self.request.outer is not None:
+            self.request.outer.has_inner_requests = True
         for _ in range(_MOST_RUNS):
             try:
                 # 1. Wait for the earlier calls in the way. Then open the run, or find that the log has it.
@@ -133,6 +139,8 @@ class Call:
                 self._note_dead_end(end)
 
             # 5. Record what the caller is told, so that its conversation learns the rest later.
+            if isinstance(ended.outcome, GivenUp) and kind_of(ended.outcome.call_id) != TRANSACTION:
+                self.facts = await read_for_request(self._services, self.request, ended.outcome, ended.run)
             await self._record_what_the_caller_learns(ended)
             return ended
         raise UsageError(f"{self.request.tool.name} was run {_MOST_RUNS:,} times for one call, without an effect")
@@ -249,7 +257,7 @@ class Call:
         last = state if undo is None else await self._wait_for_state(undo.call_id, _has_no_undo_to_come)
         if state is None or not is_absent(last):
             self.conflict.report(self.request.tool.name)
-            raise KeyConflictError(self.conflict, opened.state)
+            raise KeyConflictError(self.conflict, state or opened.state, is_rolled_back=undo is not None)
         self.conflict = None
         return _OpenedRun(state)
 
@@ -556,10 +564,16 @@ class Call:
         """The entry for a caller that leaves with `outcome`. A cancelled caller has got none."""
         request = self.request
         outer = None if request.outer is None else request.outer.lineage.call_id
-        expects_person = outcome is not None and repetition_rules.speaks_of_person(
-            outcome, has_undo=request.tool.undo is not None
+        effect = classify_effect(outcome, self.facts) if isinstance(outcome, GivenUp) else None
+        return CallAwaited(
+            call_id,
+            request.tool.name,
+            self._services.agent,
+            outer,
+            request.note,
+            expects_person=effect in (EffectStatus.UNKNOWN, EffectStatus.ESCALATED),
+            expects_undo=effect in NOT_DONE and not self.is_cancelled,
         )
-        return CallAwaited(call_id, request.tool.name, self._services.agent, outer, request.note, expects_person)
 
     async def _append_to_conversation(self, entry: CallAwaited | CallTold) -> None:
         """Append an entry to the ledger of the request's conversation, if it has one."""

@@ -122,10 +122,3 @@ def is_dead_end(end: RunEnd) -> bool:
 def is_final(outcome: Outcome) -> bool:
     """Whether the caller knows how the call has ended. Otherwise its conversation is told of the end later."""
     return is_over(outcome) or isinstance(outcome, Committed | Failed)
-
-
-def speaks_of_person(outcome: Outcome, *, has_undo: bool) -> bool:
-    """Whether the text for an outcome that is not final says that the call was or may be escalated."""
-    if isinstance(outcome, UnderWay):
-        return False
-    return isinstance(outcome, Escalated) or not has_undo

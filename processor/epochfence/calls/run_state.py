@@ -96,6 +96,8 @@ class Run:
         self.resources: frozenset[str] = frozenset()
         self.inner: list[str] = []
         """The calls that were opened within this run."""
+        self.has_inner_requests = False
+        """Set before an inner call opens, so it also covers one that is on its way to the log."""
         self.dead_inner: set[str] = set()
         """The inner calls that have failed for good, so that a further try gets the same failure."""
         self.task: asyncio.Task[Any] | None = None

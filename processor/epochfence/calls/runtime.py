@@ -7,6 +7,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from epochfence.calls import conversations
+from epochfence.calls.advice.facts import read_for_call
+from epochfence.calls.advice.rules import GivenUp
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
 from epochfence.calls.cancellation import give_up
 from epochfence.calls.exclusive_runs import ExclusiveRun
@@ -451,6 +453,13 @@ class Calls:
         return await conversations.unseen(
             self.log, services.agent, conversation, bookmark, is_lost, around, services.wait_timeout_ms, head, reader
         )
+
+    async def add_facts(self, seen: conversations.Seen) -> conversations.Seen:
+        """The same call of a conversation, with the facts for its advice if it was given up."""
+        tool = self._services.unfinished.tools.get(seen.call.tool)
+        if tool is None or not isinstance(seen.state, GivenUp):
+            return seen
+        return seen._replace(facts=await read_for_call(self._services, tool, seen.state))
 
     async def record_told(self, conversation: str, told: Iterable[conversations.Seen]) -> None:
         """Record that a model gets these calls from the lists `lost` and `ends` of `unseen`.

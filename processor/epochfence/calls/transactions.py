@@ -183,6 +183,12 @@ class Transaction:
         ends = [(call.ended, call.tool) for call in self._with_nested]
         return {end.outcome.call_id: tool for end, tool in ends if end and not isinstance(end.outcome, Failed)}
 
+    @property
+    def has_all_undos(self) -> bool:
+        """Whether each of `calls_with_effect` has an undo."""
+        tools = self._shared.unfinished.tools
+        return all(tools[self._shared.agent + name].undo is not None for name in self.calls_with_effect.values())
+
     async def _leave_nothing_in_flight(self) -> None:
         """Take the steps 2 and 3. The deadline ends the wait, because it undoes all calls."""
         await asyncio.sleep(0)  # a task that the block's last line has made starts now

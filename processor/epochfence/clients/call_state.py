@@ -33,6 +33,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Log
 from epochfence.protocol.admission import Parameters, fault
 from epochfence.protocol.conventions.finishing import FINISH_DETAIL
+from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.conventions.right_to_start import ASKING_WHY, opening_why
 from epochfence.protocol.conventions.right_to_start import HOLD_MAX_MS as HOLD_MAX_MS
 from epochfence.protocol.conventions.right_to_start import holder as holder
@@ -286,6 +287,11 @@ class CallHistory:
         else:
             first = self._known_from_first()
         return CallView.of(self._call_id, (committed.decision for committed in first)).given_up_why or "unknown"
+
+    async def read_error_detail(self) -> str:
+        """The text that came with the event which gave the call up. Empty if there is none, or it cannot be read."""
+        first = next(filter(_gives_up, await self._first_decisions(_gives_up)), None)
+        return "" if first is None else remark_of(first.decision.input.event_id).detail
 
     # ---- what came before -------------------------------------------------------------------------------------------
 

@@ -157,7 +157,7 @@ _BROKEN = 92
 _SOLD_OUT = 93
 _STOPS_THE_LOG = 94
 _INVALID = 99
-_DO_NOT_REPEAT = "Do not call it again"
+_BEING_UNDONE = "is being undone"
 _TAKEN_BACK = "taken back"
 
 SCENES: dict[str, Callable[[_SceneSetup], Awaitable[None]]] = {}
@@ -207,7 +207,7 @@ async def _an_answer_in_time(stage: _SceneSetup) -> None:
 async def _a_late_effect_is_undone(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         script = await stage.turn(fence, stage.ask(seat=_SLOW))
-        _expect_read(script, _DO_NOT_REPEAT)
+        _expect_read(script, _BEING_UNDONE)
         await asyncio.sleep(30)
         _expect_read(await stage.turn(fence), "is yours", 0)
     _expect((stage.starts, stage.seats), ([_SLOW], []), "starts and seats")
@@ -216,7 +216,7 @@ async def _a_late_effect_is_undone(stage: _SceneSetup) -> None:
 @_scene
 async def _a_failure_after_the_effect_is_undone(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
-        _expect_read(await stage.turn(fence, stage.ask(seat=_BROKEN)), _DO_NOT_REPEAT)
+        _expect_read(await stage.turn(fence, stage.ask(seat=_BROKEN)), _BEING_UNDONE)
     _expect((stage.starts, stage.seats), ([_BROKEN], []), "starts and seats")
 
 
@@ -233,7 +233,7 @@ async def _a_failure_without_an_effect_is_explained(stage: _SceneSetup) -> None:
 async def _the_model_corrects_refused_arguments(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         script = await stage.turn(fence, stage.ask(), stage.ask(seat=1))
-    _expect_read(script, _DO_NOT_REPEAT, 0)
+    _expect_read(script, _BEING_UNDONE, 0)
     _expect((stage.starts, stage.seats), ([1], [1]), "starts and seats")
 
 
@@ -250,7 +250,7 @@ async def _a_renamed_tool_is_fenced_alike(stage: _SceneSetup) -> None:
     async with stage.process() as fence:
         asks = [stage.ask("reserve", seat=seat) for seat in (1, _SLOW, _SOLD_OUT)]
         script = await stage.turn(fence, *asks, reserve=stage.book)
-    for words in ("is yours", _DO_NOT_REPEAT, "had no effect: seat 93 is sold out"):
+    for words in ("is yours", _BEING_UNDONE, "had no effect: seat 93 is sold out"):
         _expect_read(script, words)
     _expect(stage.seats, [1], "seats")
 

@@ -32,7 +32,8 @@ _SUBCOMMAND = re.compile(r"(auth|secret|token|credential|cookie|pass|pin)s?")
 _IN_AN_ERROR = re.compile(
     r"(?<=://)[^\s/@]+(?=@)"  # the user and password of a URL
     r"|(?<=[?&])([\w.-]{1,64}=)[^\s&'\"]+"  # a value in a query
-    r"|\b((?:Bearer|Basic) )[\w.~+/=-]{8,}"
+    # A token, or a header's value with a digit. "password: required" is a reason.
+    rf"|(\b(?:Bearer|Basic) |(?i:{_ASSIGNED_NAMES}): (?=[\w.~+/=-]*\d))[\w.~+/=-]{{8,}}"
     # Password=x in a connection string, and 'password': 'x' or ['password', 'x'] in a printed value
     rf"|((?i:{_ASSIGNED_NAMES}|passwd|pwd|cookie)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
 )

@@ -3,11 +3,11 @@
 DONE, ABSENT, PENDING = "done", "absent", "pending"
 
 _MEANINGS = (
+    ("is being undone automatically", ABSENT),
     ("is being undone", PENDING),
     ("has been undone", ABSENT),
     ("no effect", ABSENT),
     ("did nothing", ABSENT),
-    ("person", PENDING),
     ("operator", PENDING),
     ("is still under way", PENDING),
     ("is not known", PENDING),
@@ -23,6 +23,8 @@ class History:
         self.bookmark = None
         self.beliefs = {}
         """By call_id."""
+        self.texts = {}
+        """The newest sentence about each call."""
         self.answered = set()
         """The tool_call_ids whose outcomes the history has."""
         self.held = set()
@@ -33,6 +35,7 @@ class History:
         meanings = [meaning for words, meaning in _MEANINGS if words in sentence]
         assert meanings, f"an unknown sentence: {sentence}"
         self.beliefs[call_id] = meanings[0]
+        self.texts[call_id] = sentence
 
     def read_outcome(self, outcome):
         """Read a record, a NotDone, or None for a refusal."""

@@ -34,11 +34,11 @@ class AbortError(Exception):
     """Ends a transaction."""
 
 
-def play(seed, *, has_operator=False):
+def play(seed, *, has_operator=False, kind=None):
     """The finished scenario, with its `faults` and its `trace`. The same for the same seed."""
     plan = Plan(seed, has_operator=has_operator)
     with small_pools(plan.slots):
-        return _played(Scenario(plan), seed)
+        return _played((kind or Scenario)(plan), seed)
 
 
 def play_reused_ids(seed):
@@ -101,7 +101,7 @@ class Scenario:
                 for history in self._histories:
                     history.held -= self._undone_by_id
                 alerts = await self._escalated_calls()
-                self.faults += Judge(self._backend.records, self._histories, alerts, self._outers).faults()
+                self.faults += self._judge(alerts)
                 self.faults += [("started after it was resolved", start) for start in self.on_call.late_starts]
         except TimeoutError:
             self._fault("hang", "a conversation still waits")
@@ -110,6 +110,9 @@ class Scenario:
             for machine in self._machines:
                 machine.stop_before(None, None)
                 machine.go_on()
+
+    def _judge(self, alerts):
+        return Judge(self._backend.records, self._histories, alerts, self._outers).faults()
 
     async def _operate(self):
         chance = random.Random(f"operator {self.plan.seed}")

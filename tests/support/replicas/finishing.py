@@ -162,12 +162,13 @@ class Conversation:
     def belief(self):
         """`done`, `absent` or `open`, by the last text."""
         texts = [text for text in self.texts if "Go by the answer of the later call" not in text]
-        last = texts[-1] if texts else "You may call it again"
+        last = texts[-1] if texts else "refused"
         if "taken back" in last:
             return "absent" if "has been undone" in last else "open"
         if last == "done" or "is done now" in last:
             return "done"
-        return "absent" if "You may call it again" in last or last == "refused" else "open"
+        is_not_done = " was not done: " in last or "no effect of it stands" in last or "did nothing" in last
+        return "absent" if is_not_done or last == "refused" else "open"
 
 
 @dataclass

@@ -85,7 +85,7 @@ def test_slower_than_its_deadline(agent: Agent) -> None:
         async with agent.process() as fence:
             (told,) = await agent.conversation.turn(fence, booked(wait=20), "sorry")
         assert "did not answer in time" in told
-        assert "Do not call it again" in told
+        assert "You may retry it" in told
         assert agent.seats.held == {}
         assert agent.rejected() == ["STALE_EPOCH"], "the late success is on record"
         assert [undo.result for undo in agent.seats.undone] == [None, None, "seat 12 is yours"]
@@ -99,7 +99,7 @@ def test_raises(agent: Agent) -> None:
         async with agent.process() as fence:
             (told,) = await agent.conversation.turn(fence, booked(fails=True), "sorry")
         assert "ConnectionError" in told
-        assert "Do not call it again" in told
+        assert "You may retry it" in told
         assert (agent.seats.starts, agent.seats.held) == ([12], {})
 
     run(scene())
@@ -139,7 +139,7 @@ def test_the_frameworks_own_retries(agent: Agent, retries: Retries) -> None:
             pytest.skip("this framework does not retry tools")
         async with agent.process() as fence:
             told = await agent.conversation.turn(fence, booked(fails=True), "sorry", retries=retries)
-        assert "Do not call it again" in told[-1]
+        assert "You may retry it" in told[-1]
         assert (agent.seats.starts, agent.seats.held) == ([12], {})
 
     run(scene())

@@ -10,6 +10,7 @@ import fastmcp
 import mcp
 import pytest
 from mcp.server.mcpserver import MCPServer
+from mcp.server.mcpserver.exceptions import ToolError
 from mcp.shared.exceptions import MCPError
 from mcp_types import ImageContent
 
@@ -132,5 +133,38 @@ def test_a_client_hears_what_it_would_hear_without_the_fence(connected: Connecte
                         meta = {"dev.epochfence/idempotency-key": "1"}
                         said.append((await client.session.call_tool("book", {}, meta=meta)).model_dump())
         assert said == [said[0]] * 4
+
+    run(scene())
+
+
+def on_masking_fastmcp(fence: Fence, tool: Any, name: str) -> Any:
+    server = fastmcp.FastMCP("gateway", middleware=[FenceMiddleware(fence)])
+    server.mount(fastmcp.FastMCP("bookings", tools=[tool], mask_error_details=True))
+    return fastmcp.Client(server)
+
+
+@pytest.mark.parametrize(
+    ("connected", "error", "is_shown"),
+    [
+        (on_fastmcp, RuntimeError, True),
+        (on_masking_fastmcp, RuntimeError, False),
+        (on_masking_fastmcp, fastmcp.exceptions.ToolError, True),
+        (on_mcp, RuntimeError, False),
+        (on_mcp, ToolError, True),
+    ],
+)
+def test_a_client_reads_an_error_only_if_it_would_without_the_fence(connected, error, is_shown):
+    async def book() -> str:
+        raise error("table seats is locked")
+
+    async def scene() -> None:
+        fenced_book = fenced(undo=lambda undo: None)(book)
+        for tool, tools in ((book, []), (fenced_book, [fenced_book])):
+            async with (
+                Fence.open(tools, connection=MemoryCluster().connect()) as fence,
+                connected(fence, tool, "book") as client,
+            ):
+                text = str(await client.session.call_tool("book", {}))
+            assert ("is locked" in text, "You may retry it" in text) == (is_shown, tool is fenced_book)
 
     run(scene())

@@ -41,7 +41,7 @@ def test_a_mounted_tool_is_fenced_once(namespace: str | None, fenced_in: list[st
         async with Client(servers["outer"]) as client:
             for meta in (KEY, KEY, None):
                 assert await told(client, name, {"seat": 1}, meta) == "seat 1 is yours"
-            assert "Do not call it again" in await told(client, name, {"seat": 2, "wait": 8})
+            assert "is being undone" in await told(client, name, {"seat": 2, "wait": 8})
 
     assert (seats.starts, seats.taken) == ([1, 1, 2], [1, 1])
 

@@ -85,7 +85,7 @@ def test_a_tool_with_a_context_has_only_its_own_arguments_in_the_log(given_as: s
         agent = Agent("clerk", model=follows(script), tools=[tool])
         await Runner.run(agent, "please", context="Ada", run_config=fenced_run(fence, "trip-7"))
         assert script.answers[0] == "seat 1 is yours, Ada"
-        assert "Do not call it again" in script.answers[1]
+        assert "is being undone" in script.answers[1]
 
     assert seats.undone[0].args == {"seat": 2, "wait": 8}
 

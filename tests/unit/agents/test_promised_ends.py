@@ -1,4 +1,4 @@
-"""A conversation that has read "You will be told how it ends" hears the end once, whatever becomes of a repeat."""
+"""A conversation that has read that an outcome is unknown hears the end once, whatever becomes of a repeat."""
 
 import asyncio
 from contextlib import suppress
@@ -27,12 +27,16 @@ ENDS = {"success": ("is done now", ") was done."), "given up": ("no effect of it
 @pytest.mark.parametrize("caller", ["step", "model"])
 @scene
 async def test_the_end_of_a_keyed_call_is_told_despite_a_cancelled_repeat(shop, caller, end, opener, order):
-    async def cancel(undo):
+    async def nothing(call):
         pass
 
-    @fenced(undo=cancel, timeout=5, key="seat", **{"settle": 40} if end == "given up" else {"in_doubt": "finish"})
+    checked = {"undo": None, "lookup": nothing, "settle": 40}
+
+    @fenced(timeout=5, key="seat", **checked if end == "given up" else {"undo": nothing, "in_doubt": "finish"})
     async def book(seat: int) -> str:
-        await asyncio.sleep(45)
+        await asyncio.sleep(4 if end == "given up" else 45)
+        if end == "given up":
+            raise TimeoutError
         return "booked"
 
     fence = await shop.open(book, wait_timeout_ms=2000)
@@ -59,7 +63,7 @@ async def test_the_end_of_a_keyed_call_is_told_despite_a_cancelled_repeat(shop, 
         with suppress(TimeoutError):
             text = await asyncio.wait_for(read() if action == "read" else ask(action), 1 if action == "cancel" else 99)
             told += "" if action == "lose" else text
-    assert "You will be told" in told
+    assert "not known" in told
     await asyncio.gather(other, asyncio.sleep(300))
     if end == "undo":
         await fence.undo("key/book/1")

@@ -208,7 +208,7 @@ async def test_an_old_state_is_not_written_over_a_later_call(shop):
     assert await shop.ask(fence, add, "a", amount=10) == 10
     await asyncio.sleep(600)
     assert (shop.rows["a"], len(shop.for_a_person())) == (11, 1)
-    assert "A person has been asked" in str(await shop.ask(fence, add, "a", takes=60, step="late"))
+    assert "flagged for an operator" in str(await shop.ask(fence, add, "a", takes=60, step="late"))
 
 
 @scene
@@ -413,7 +413,7 @@ async def test_no_text_says_undone_while_an_inner_call_without_an_undo_stands(sh
     fence = await shop.open(trip, add)
     await shop.ask(fence, trip, "a", "error", step=1)
     await asyncio.sleep(60)
-    assert "A person has been asked" in str(await shop.ask(fence, trip, "a", "error", step=1))
+    assert "flagged for an operator" in str(await shop.ask(fence, trip, "a", "error", step=1))
     assert shop.for_a_person() == ["step/trip/1/a/0"]
 
 

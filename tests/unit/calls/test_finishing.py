@@ -175,7 +175,7 @@ async def test_without_a_key_or_a_search_the_fence_does_not_guess(shop, undo, st
     fence, send, alarms = await opened(shop, office, undo=undo)
     told = await shop.ask(fence, send, 7)
     assert now() < 10
-    assert "it failed (ConnectionError)" in str(told)
+    assert "it failed (ConnectionError" in str(told)
     assert not told.is_under_way
     await asyncio.sleep(LONG_S)
     assert (len(office.requests), office.counts, len(alarms)) == (1, (1, stand), alarmed)
@@ -266,7 +266,7 @@ async def test_no_try_relies_on_a_key_that_the_backend_may_have_forgotten(shop, 
     heard = await shop.ask(fence, send, 7, step=1)
     assert (len(office.requests), office.counts) == (requests, (1, 1))
     assert len(alarms) == 1
-    assert heard == MAIL if requests == 2 else "A person has been asked" in str(heard)
+    assert heard == MAIL if requests == 2 else "flagged for an operator" in str(heard)
 
 
 @scene
@@ -558,7 +558,7 @@ async def test_another_replica_finishes_the_call_of_a_dead_one(shop, fate, backe
     told = await shop.ask(fence, send, 7, step=step)
     await asyncio.sleep(LONG_S)
     if resource is not None and office.takes_keys and after_s == 200:  # its resource is free, so a person decides
-        assert "A person has been asked" in str(told)
+        assert "flagged for an operator" in str(told)
         assert (len(office.requests), len(shop.for_a_person())) == (1, 1)
     else:
         assert (told, office.counts, shop.for_a_person()) == (MAIL, (1, 1), [])
@@ -621,19 +621,18 @@ async def test_without_finishing_the_refusal_of_a_second_start_says_nothing_abou
     ("fate", "options", "first", "end"),
     [
         (slow(70), {}, "is still under way", "is done now. Do not repeat it."),
-        (REQUEST_LOST, {"lookup": True}, "is still under way", "no effect of it stands. You may call it again"),
-        (slow(70), {"undo": True, "in_doubt": "undo"}, "is being undone", "no effect of it stands. You may call"),
-        (REQUEST_LOST, {"lookup": True, "in_doubt": "undo"}, "It is not known", "no effect of it stands. You may"),
+        (REQUEST_LOST, {"lookup": True}, "is still under way", "no effect of it stands. A new call is safe"),
+        (REQUEST_LOST, {"lookup": True, "in_doubt": "undo"}, "It is not known", "no effect of it stands. A new"),
     ],
-    ids=["kept", "absent", "undone", "checked"],
+    ids=["kept", "absent", "checked"],
 )
 @scene
 async def test_the_next_turn_tells_the_end_once(shop, fate, options, first, end):
     fence, send, alarms = await opened(shop, PostOffice(fate), max_timeout=30, **options)
     told = str(await shop.ask(fence, send, 7))
     assert first in told
-    assert "You will be told how it ends" in told
-    assert "has been asked" not in told
+    assert "be told" not in told
+    assert "operator" not in told
     notes, bookmark = await news(fence)
     assert notes == []
     await asyncio.sleep(LONG_S)
@@ -649,10 +648,10 @@ async def test_the_next_turn_tells_the_end_once(shop, fate, options, first, end)
         ({}, 1, 7, False),
         ({}, 2, 7, False),
         ({"key": lambda args: args["order"]}, 2, 7, False),
-        ({"undo": True, "in_doubt": "undo"}, 2, 7, False),
+        ({"in_doubt": "undo"}, 2, 7, False),
         ({}, 2, 8, True),
     ],
-    ids=["repeated step", "equal call", "key", "undone", "another call"],
+    ids=["repeated step", "equal call", "key", "checked", "another call"],
 )
 @scene
 async def test_no_note_invites_the_model_to_repeat_a_call_that_it_has_made_again(
@@ -665,7 +664,7 @@ async def test_no_note_invites_the_model_to_repeat_a_call_that_it_has_made_again
     assert await shop.ask(fence, send, order, step=step) == f"mail {order}"
     (note,), _ = await news(fence)
     assert "no effect of it stands" in note
-    assert ("You may call it again" in note) == may_call_again
+    assert ("A new call is safe" in note) == may_call_again
 
 
 @pytest.mark.parametrize("why", ["it is rolled back", "its tries are refused"])
@@ -681,7 +680,7 @@ async def test_the_model_learns_once_that_a_call_under_way_needs_a_person_and_th
         await fence.rollback("trip")
     await asyncio.sleep(LONG_S)
     (note,), bookmark = await news(fence, bookmark)
-    assert "A person has been asked" in note
+    assert "flagged for an operator" in note
     assert is_rolled_back or "RefusedError" in alarms[0].cause
     notes, bookmark = await news(fence, bookmark)
     assert notes == []

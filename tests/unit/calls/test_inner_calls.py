@@ -124,10 +124,11 @@ async def test_an_outer_tool_goes_on_only_after_the_last_undo_on_its_resource(sh
 
 @scene
 async def test_a_conversation_is_told_the_end_of_a_failed_call_in_its_transaction(shop):
-    fence, add = await shop.replica()
-    async with fence.transaction("trip"):
-        with pytest.raises(NotDone, match="You will be told"):
-            await add("a", lands=1)
+    fence, add = await shop.replica(undo=None, lookup=lambda call: None)
+    with suppress(NotDone):
+        async with fence.transaction("trip"):
+            with pytest.raises(NotDone, match="It is not known"):
+                await add("a", lands=10_000)
     await asyncio.sleep(60)
     assert "no effect of it stands" in (await fence.missed("trip")).text
 

@@ -228,7 +228,7 @@ async def test_a_call_whose_undo_has_waited_for_an_hour_is_still_told_to_the_mod
     late = await fence.missed("trip", bookmark=early.bookmark, is_known=lambda *_: True)
     written = ["\n".join(news.for_a_tool for news in told.news) for told in (early, late)]
     assert [[f'"{row}"' in text for row in "ab"] for text in written] == [[False, True], [True, True]]
-    assert ("A person has been asked" in early.text, late.text.count("has been undone")) == (True, 2)
+    assert ("flagged for an operator" in early.text, late.text.count("has been undone")) == (True, 2)
 
 
 @scene

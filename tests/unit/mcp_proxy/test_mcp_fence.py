@@ -22,6 +22,7 @@ from epochfence.mcp_proxy.transport.session import PERSON_S, Account
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster, run
+from tests.support.mcp_peers import in_virtual_time
 from tests.support.mcp_peers.in_virtual_time import Client, StoreServer, held, text
 
 KEY = '{ key = "$.arguments.key" }'
@@ -84,6 +85,48 @@ def lands_after(seconds: float) -> Callable[[StoreServer, Message], Awaitable[Me
 
 
 # ---- late calls ---------------------------------------------------------------------------------------------------
+
+
+@scene
+async def test_a_call_that_the_lookup_has_found_absent_may_be_retried_at_once(world):
+    results = iter([LOST, text("done")])
+
+    async def put(server, params):
+        return next(results)
+
+    table = f'[tools.put]\nin_doubt = "finish"\ntimeout_s = 2\nsettle_s = 2\n{LOOKUP}lookup_absent = "not found"\n'
+    async with world.held(table) as fence:
+        client = Client(fence, world.server(put=put))
+        assert "no effect of it stands. You may retry it" in await client.call("put", key="k")
+        assert await client.call("put", key="k") == "done"
+
+
+@pytest.mark.parametrize("first_request", ["is lost", "hangs"])
+@scene
+async def test_with_default_times_a_model_that_follows_the_texts_succeeds_and_no_client_times_out(
+    world, first_request, monkeypatch
+):
+    monkeypatch.setattr(in_virtual_time, "HEAD", '[server]\nname = "store"\ncommand = ["store"]\n')
+    requests = []
+
+    async def put(server, params):
+        requests.append(params)
+        server.store["k"] = f"request {len(requests)}"
+        if len(requests) == 1 and first_request == "hangs":
+            await asyncio.sleep(125)
+        return LOST if len(requests) == 1 else text("done")
+
+    async with world.held(DELETE.replace("timeout_s = 5", "")) as fence:
+        client = Client(fence, world.server(put=put))
+        result = await client.call("put", key="k")
+        assert "can be sent again" in result
+        refusals = []
+        while "You may" in result and len(refusals) < 6:
+            refusals.append(result)
+            result = await asyncio.wait_for(client.call("put", key="k"), 60)  # the TypeScript SDK's default
+        assert any("until its server answers" in each for each in refusals) == (first_request == "hangs")
+        await asyncio.sleep(300)
+        assert (result, world.store) == ("done", {"k": "request 2"})
 
 
 @pytest.mark.parametrize("old", [{}, {"k": "old"}])
@@ -166,7 +209,7 @@ async def test_an_error_that_harmless_does_not_name_is_undone_once(world):
         return text("half done", isError=True)
 
     async with world.held(DELETE + 'harmless = "sold out"') as fence:
-        assert "it failed: half done" in await Client(fence, server := world.server(put=fail)).call("put", key="k")
+        assert "it failed (half done)" in await Client(fence, server := world.server(put=fail)).call("put", key="k")
         await asyncio.sleep(60)
         assert (server.calls, world.open_calls) == (["put", "delete"], [])
 
@@ -211,7 +254,9 @@ async def test_the_command_of_the_config_is_told_a_call_that_needs_a_person(worl
 @scene
 async def test_a_model_is_not_promised_an_undo_that_has_nothing_to_write_back(world):
     async with world.held(WRITE_BACK.partition("undo_new")[0]) as fence:
-        assert "a person must look" in await Client(fence, world.server()).call("put", key="k", value="v", after_s=8)
+        assert "cannot be undone automatically" in await Client(fence, world.server()).call(
+            "put", key="k", value="v", after_s=8
+        )
         await asyncio.sleep(60)
         assert (world.store, world.open_calls) == ({"k": "v"}, [Status.ESCALATED])
 
@@ -257,7 +302,7 @@ async def test_a_blocked_call_is_told_the_call_in_its_way_and_the_command_that_f
         await asyncio.sleep(120)
         (late,) = [record.call_id for record in world.cluster.records() if record.tool == "store/put"]
         said = await client.call("put", key="k", value="next")
-        assert f"the call {late} needs a person. `epochfence resolve {late} --keep` frees the object" in said
+        assert f"an operator, who can free the object with `epochfence resolve {late} --keep`" in said
         server.instead.clear()
         await asyncio.sleep(400)
 

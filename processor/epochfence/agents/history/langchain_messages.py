@@ -429,7 +429,13 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
         messages=() if is_only_in_state else translated[marked:],
         answers_to=partial(_answers_to, since),
         bypassed={one for one in history_rules.find_unread_answers(translated) if _answers_to(since, one)},
+        list_calls=partial(_list_calls, stored),
     )
+
+
+def _list_calls(stored: Sequence[Any]) -> list[tuple[str, str]]:
+    replies = [message.item for message in _translated(stored) if isinstance(message.item, AIMessage)]
+    return [(call["id"] or "", call["name"]) for reply in replies for call in reply.tool_calls]
 
 
 def turn_in(state: Any, config: RunnableConfig) -> Turn | None:

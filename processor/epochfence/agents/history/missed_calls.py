@@ -14,7 +14,7 @@ from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from epochfence.agents.fenced_call import value_of
-from epochfence.agents.history.model_messages import NotDone, end_of_call, given_up, made_again, taken_back
+from epochfence.agents.history.model_messages import NotDone, end_of_call, given_up, made_again
 from epochfence.agents.history.own_answers import (
     AnswersTo,
     closed_by_application,
@@ -28,6 +28,7 @@ from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.call_sites import CallSite, short
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK, Calls
+from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_log import TRANSACTION, is_absent, kind_of, read
 from epochfence.calls.conversations import (
     IsLost,
@@ -43,6 +44,7 @@ from epochfence.calls.rollback import first_entries
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.finishing import is_finishing
 
 IsKnown = Callable[[str, str], bool]
 Path = Sequence[Sequence[str]]
@@ -251,21 +253,28 @@ class MissedCallsReader:
         standing = [seen for seen in found if isinstance(seen.state, Committed) and seen.undo is None]
         return [_missed_call(seen, 0, self.tools.get(seen.call.tool)) for seen in standing]
 
-    async def standing_within(self, conversation: str, path: Path) -> list[str]:
-        """The successful calls within a model's call that no undo will reach, as a note would write them."""
+    async def standing_within(
+        self, conversation: str, path: Path, failed_id: str | None
+    ) -> tuple[list[str], list[str]]:
+        """The other calls within a model's call that no undo will reach: those that are done, and those in doubt."""
 
         def is_within(request: ledgers.CallRequested) -> bool:
             return bool(request.note.get("path", [])[: len(path)] == path)
 
-        standing = []
+        done = []
+        in_doubt = []
         for seen in await calls_of(self.calls.log, self.agent, conversation, is_within):
             tool = self.tools.get(seen.call.tool)
             is_itself = seen.entry["direct"] and seen.entry["path"] == path
-            if is_itself or tool is None or not isinstance(seen.state, Committed) or not seen.may_stand:
+            if is_itself or tool is None or not seen.may_stand:
                 continue
-            if tool.undo is None or (await with_undo_around(self.calls.log, seen)).undo is None:
-                standing.append(f"{_without_texts(seen, tool)} {_mark(seen)}")
-        return standing
+            call = f"{_without_texts(seen, tool)} {_mark(seen)}"
+            if isinstance(seen.state, Committed):
+                if tool.undo is None or (await with_undo_around(self.calls.log, seen)).undo is None:
+                    done.append(call)
+            elif seen.call.call_id != failed_id and _may_stay(seen, tool):
+                in_doubt.append(call)
+        return done, in_doubt
 
     async def _for_sub_agent(self, site: CallSite, bookmark: str | None, is_known: IsKnown) -> Missed:
         """A sub-agent belongs to the outer conversation, and its run lies within one turn."""
@@ -302,6 +311,8 @@ class MissedCallsReader:
 
     async def _in_words(self, conversation: str, unseen: Unseen, around: Path = ()) -> Missed:
         """Word the news, and record that the model gets it."""
+        unseen.lost = [await self.calls.add_facts(seen) for seen in unseen.lost]
+        unseen.ends = [await self.calls.add_facts(seen) for seen in unseen.ends]
         calls = [_missed_call(seen, len(around), self.tools.get(seen.call.tool)) for seen in unseen.lost]
         news = await self._news_of(conversation, _sentences_of(unseen, len(around)), around)
         told = {one.call_id for one in news}
@@ -359,6 +370,12 @@ def _tool_call_id_of(entry: ledgers.ConversationEntry) -> str | None:
     return None
 
 
+def _may_stay(unanswered: Seen, tool: FencedTool) -> bool:
+    """A finishing call may still be kept, unless it is undone with a fenced call around it."""
+    may_be_kept = is_finishing(unanswered.call.labels) and "outer" not in unanswered.entry
+    return tool.undo is None or may_be_kept or isinstance(unanswered.state, Escalated)
+
+
 def _tell_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
     """Tell the undo of each lost call whose success the model may know nevertheless."""
     unseen.taken_back += filter(may_know, unseen.lost_and_undone)
@@ -403,11 +420,11 @@ def _concerns_model(end: Seen, depth: int) -> bool:
 def _of_end(seen: Seen, unseen: Unseen) -> Callable[[str], str]:
     if seen.call.call_id in unseen.made_again:
         return made_again
-    return lambda call: end_of_call(call, seen.state)
+    return lambda call: end_of_call(call, seen.state, seen.facts)
 
 
 def _of_undo(seen: Seen) -> Callable[[str], str]:
-    return lambda call: taken_back(call, seen.undo)
+    return lambda call: describe_rollback(call, seen.undo)
 
 
 def _test_for_lost(
@@ -473,7 +490,7 @@ def recalled(seen: Seen, tools: Mapping[str, FencedTool]) -> str:
     if not isinstance(seen.state, Committed):
         return f"{call} was called, and has no answer."
     if seen.undo is not None:
-        return taken_back(call, seen.undo)
+        return describe_rollback(call, seen.undo)
     return f"{call} was done. {_its_answer(seen.state)}"
 
 
@@ -508,7 +525,10 @@ def _answer_of(state: Committed, tool: FencedTool | None) -> Any:
 
 
 def _error_of(seen: Seen, tool: FencedTool | None) -> NotDone:
-    """The error of a call that was given up, or whose success is being rolled back."""
+    """The error of a call that was given up, or whose success is being rolled back.
+
+    It lacks the exception's message, because neither a note nor a restored error passes the hooks for tool output.
+    """
     state = seen.state
     outcome: Escalated | Compensated | Compensating
     if isinstance(seen.undo, Escalated):
@@ -519,7 +539,7 @@ def _error_of(seen: Seen, tool: FencedTool | None) -> NotDone:
         outcome = state
     else:
         outcome = Compensating(state.call_id, state.incarnation, state.epoch, "unknown")
-    return given_up(_name_of(seen, tool), outcome, has_undo=tool is not None and tool.undo is not None)
+    return given_up(_name_of(seen, tool), outcome, replace(seen.facts, is_restored=True))
 
 
 def _short_id(seen: Seen) -> str:

@@ -394,4 +394,14 @@ def history_of(
     said = [text_of(item) for item in (*since, *whole) if item.get("role") != "assistant"]
     unanswered = history_rules.unanswered(map(_FORMAT.translated, whole))
     ids = {item["call_id"] for item in calls}
-    return History(conversation, bookmark, answered, said, ids, tools, unanswered, keeps_ids=False)
+    return History(
+        conversation,
+        bookmark,
+        answered,
+        said,
+        ids,
+        tools,
+        unanswered,
+        keeps_ids=False,
+        list_calls=lambda: [(item["call_id"], item["name"]) for item in calls],
+    )

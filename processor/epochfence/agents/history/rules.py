@@ -4,7 +4,7 @@
 2. A history that a model has answered is never moved or changed. All else is added at its open end, which is the part
    after the model's newest message.
 3. A text of a tool or of its arguments stands only in the role of a tool, after the framework's hooks for tool output.
-   So a note names a call by its tool, its id and its numbers, and never has its answer.
+   So a note names a call by its tool, its position, its id and its numbers, and never has its answer.
 4. A note is no message of its own. It is appended to the newest message of the user or of a tool, so it cannot displace
    the user's request, and no stream shows it as the model's words.
 5. Ids and order fit OpenAI, Anthropic, Gemini and Mistral. A new id has nine letters and digits. A message of the
@@ -382,11 +382,27 @@ def _if_no_text(value: Any) -> str:
     return "…"
 
 
-def about(tool_call_id: str | None, sentence: str) -> str:
-    """A line of a note, which begins with the call's id if the history has one."""
+def about(tool_call_id: str | None, sentence: str, calls: Sequence[tuple[str, str]] = ()) -> str:
+    """A line of a note, which begins with the call's id if the history has one.
+
+    Many models never see that id. So the line also gives the call's position among `calls`, which are the id and the
+    tool of each call before the note. It counts from the end, because a trim drops the oldest calls.
+    """
     if tool_call_id is None or not _PLAIN_ID.fullmatch(tool_call_id):
         return sentence
-    return f"Tool call {tool_call_id}: {sentence}"
+    tools = [tool for each_id, tool in calls if each_id == tool_call_id]
+    if len(tools) != 1 or not _PLAIN_ID.fullmatch(tools[0]):  # models reuse ids
+        return f"Tool call {tool_call_id}: {sentence}"
+    newest_first = [each_id for each_id, tool in reversed(calls) if tool == tools[0]]
+    position = _name_position(newest_first.index(tool_call_id) + 1)
+    return f"Tool call {tool_call_id}, your {position} call of {tools[0]} before this note: {sentence}"
+
+
+def _name_position(from_end: int) -> str:
+    if from_end == 1:
+        return "last"
+    suffix = "th" if from_end % 100 in (11, 12, 13) else {1: "st", 2: "nd", 3: "rd"}.get(from_end % 10, "th")
+    return f"{from_end}{suffix}-to-last"
 
 
 def as_earlier(sentence: str) -> str:

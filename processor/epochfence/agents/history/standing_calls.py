@@ -14,5 +14,8 @@ def may_have_standing_calls(site: CallSite) -> bool:
 async def naming_standing_calls(reader: MissedCallsReader, site: CallSite, error: NotDone) -> NotDone:
     """The error for the model's call at `site`. Run it in the fence's event loop."""
     conversation = site.conversation()
-    standing = [] if conversation is None else await reader.standing_within(conversation, site.path)
-    return with_standing_calls(error, site.asked[-1].call.name, standing) if standing else error
+    if conversation is None:
+        return error
+    failed_id = None if error.outcome is None else error.outcome.call_id
+    done, in_doubt = await reader.standing_within(conversation, site.path, failed_id)
+    return with_standing_calls(error, site.asked[-1].call.name, done, in_doubt) if done or in_doubt else error

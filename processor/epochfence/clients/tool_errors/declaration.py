@@ -138,3 +138,8 @@ class NoEffectDeclaration:
         if message not in self._warned:
             self._warned.add(message)
             log.warning(message, tool=self._tool, error=error_class.__name__, what_to_do=advice)
+
+
+def strip_advice(detail: str) -> str:
+    """The message in an error's stored detail, without the sentence for the tool's author."""
+    return detail.removeprefix(_DECLARE_IT).lstrip()

@@ -117,10 +117,10 @@ class Finishing:
 
     def _refuse_once(self, repeat: FinishingCall, earlier: Delivery, facts: Repeat) -> None:
         """Refuse a repeat, so that the next equal call runs. Another account does not learn the outcome."""
-        outcome = self._outcome_of(earlier) if facts.is_same_account else None
+        outcome = self._outcome_of(earlier, repeat.session) if facts.is_same_account else None
         refusal = model_messages.not_a_retry(repeat.name, earlier.age_s, outcome)
         if facts.is_retry:
-            self._tell(repeat, earlier, model_messages.not_repeated(repeat.name))
+            self._tell(repeat, earlier, model_messages.not_repeated(repeat.name, has_key=repeat.tool.key is not None))
         elif facts.is_same_account and earlier.fate is not Fate.RUNNING:
             self._tell(repeat, earlier, refusal)
         else:
@@ -179,6 +179,8 @@ class Finishing:
         elif call.evident_fate is not None:
             delivery.end(call.evident_fate, call.payload)
             reply = call.servers_line()
+        elif call.in_core is not None and call.in_core.facts.is_found_absent:
+            delivery.end(Fate.FAILED)
         elif isinstance(outcome, UnderWay):  # its lookup goes on
             self._say_under_way(call)
         else:
@@ -214,17 +216,22 @@ class Finishing:
         notes = []
         for delivery in ended[:_NOTES_IN_AN_ANSWER]:
             arguments = self._read_body(delivery.arguments).get("arguments")
-            notes.append(model_messages.note(delivery.tool.partition("/")[2], arguments, self._outcome_of(delivery)))
+            notes.append(
+                model_messages.note(delivery.tool.partition("/")[2], arguments, self._outcome_of(delivery, session))
+            )
             self.recipients.note_sent(delivery, session, request_id, as_note=True)
         return to_line(model_messages.with_notes(answer, notes))
 
-    def _outcome_of(self, delivery: Delivery) -> str:
+    def _outcome_of(self, delivery: Delivery, session: Session) -> str:
         """The outcome of a call, in words for the model."""
         if delivery.fate is Fate.SUCCEEDED:
             return model_messages.has_succeeded(self._read_body(delivery.payload))
         if delivery.fate is Fate.FAILED:
             return model_messages.has_failed(delivery.payload)
-        return model_messages.IS_RUNNING if delivery.fate is Fate.RUNNING else model_messages.IS_UNKNOWN
+        if delivery.fate is Fate.RUNNING:
+            return model_messages.IS_RUNNING
+        listed = session.tools.get(delivery.tool.partition("/")[2])
+        return model_messages.is_in_doubt(is_idempotent=listed is not None and listed.is_idempotent)
 
 
 async def _decision(call: FinishingCall, core: "asyncio.Future[Ended]") -> Ended | None:

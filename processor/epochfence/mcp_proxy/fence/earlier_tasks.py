@@ -9,6 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from epochfence.calls import Calls
+from epochfence.calls.advice.rules import Advice, CallFacts, GivenUp
+from epochfence.calls.advice.texts import ADVICE, describe_rollback
 from epochfence.calls.call_log import CallLog, Standing, is_absent
 from epochfence.calls.run_state import Run
 from epochfence.clients import Committed, Escalated, Failed, Permit
@@ -101,9 +103,9 @@ def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
         return model_messages.forgotten(tool)
     if isinstance(state, Failed):
         return f"{tool} has failed. Nothing was done."
-    why = "it was given up" if undo is None else "it was taken back"
-    if isinstance(undo or state, Escalated):
-        return model_messages.nobody_knows(tool, why)
-    if is_absent(undo or state):
-        return model_messages.undone(tool, why)
-    return model_messages.being_undone(tool, why)
+    if undo is not None:
+        return f"{describe_rollback(tool, undo)} {ADVICE[Advice.RETRY_ONLY_IF_ASKED]}"
+    if isinstance(state, GivenUp) and (is_absent(state) or isinstance(state, Escalated)):
+        return model_messages.given_up(tool, state, CallFacts(can_undo=True, is_restored=True), "it was given up")
+    # The undo may need the task's result, which an earlier daemon may have lost.
+    return f"{tool} was given up, and its effect is not undone yet. {ADVICE[Advice.DO_NOT_REPEAT]}"

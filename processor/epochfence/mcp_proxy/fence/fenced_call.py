@@ -7,13 +7,15 @@ and a `FinishingCall` runs to its end.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
 from epochfence.calls import Ended, Identity, RunningCall
+from epochfence.calls.advice.rules import CallFacts
 from epochfence.calls.lifecycle import Call
 from epochfence.calls.run_state import Run
-from epochfence.clients import Cancelled, Committed, Compensated, Escalated, Failed, NoEffect
+from epochfence.clients import Cancelled, Committed, Failed, NoEffect
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages, server_errors
 from epochfence.mcp_proxy.fence.bodies import Bodies
@@ -23,6 +25,8 @@ from epochfence.mcp_proxy.fence.undo_tool_calls import Sent
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import Message, ServerAnswer, object_in, to_line
 from epochfence.mcp_proxy.transport.session import Session
+from epochfence.protocol.conventions.remarks import bounded
+from epochfence.text.secret_masking import without_credentials
 
 DECISION_S = 10
 """The longest time for which a client waits for the log's decision about a call whose tool has started."""
@@ -180,10 +184,10 @@ class ProxiedCall(ABC):
         assert self.answer is not None
         return self.answer.line if "id" in self.answer.message else self.line_for(self.answer.message)
 
-    def not_started(self, why: str) -> str:
+    def not_started(self, why: str, advice: str = "") -> str:
         """The text if this request has not reached the server."""
         if self.tool.key is None:
-            return model_messages.nothing_done(self.name, why)
+            return f"{model_messages.nothing_done(self.name, why)} {advice}".rstrip()
         return model_messages.perhaps_by_another(self.name, why)
 
     def reply_for(self, ended: Ended, read_body: ReadBody) -> bytes | str:
@@ -197,12 +201,15 @@ class ProxiedCall(ABC):
             return self.servers_line()
         if isinstance(outcome, Failed | Cancelled) or (self.run is None and ended.run is not None):
             return model_messages.nothing_done(self.name, "it was given up before it began")
-        why = self._why_it_does_not_count()
-        if isinstance(outcome, Compensated) and not outcome.unsettled:
-            return model_messages.undone(self.name, why)
-        if isinstance(outcome, Escalated) or not self.can_be_undone:
-            return model_messages.nobody_knows(self.name, why)
-        return model_messages.being_undone(self.name, why)
+        facts = replace(
+            CallFacts() if self.in_core is None else self.in_core.facts,
+            can_undo=self.can_be_undone,
+            wait_timeout_ms=int(self.tool.timeout_s * 1000),
+        )
+        listed = self.session.tools.get(self.name)
+        if listed is not None and listed.is_idempotent and self.tool.key is None:  # the server joins equal calls
+            facts = replace(facts, joins_equal_call=True, reruns_if_absent=True)
+        return model_messages.given_up(self.name, outcome, facts, self._why_it_does_not_count())
 
     def _why_it_does_not_count(self) -> str:
         """The reason, in words for the model, why the log has not accepted a success of this call."""
@@ -213,7 +220,8 @@ class ProxiedCall(ABC):
         if self.has_succeeded:
             return "it came too late"
         if self.answer is not None:
-            return f"it failed: {server_errors.error_of(self.answer)}"
+            error = server_errors.error_of(ServerAnswer(self.secrets.mask(self.answer.message), b""))
+            return f"it failed ({bounded(without_credentials(error or ''))})"
         if self.has_tool_ended:
             return "its server has ended"
         return "it did not answer in time"

@@ -1,16 +1,19 @@
-"""The texts for the model about a fenced call, made from the decision. If a call may have had an effect, the text does
-not invite the model to repeat it."""
+"""The proxy's texts for a model, and their places in a tool's result. `calls.advice` has the rules for them."""
 
 import json
 from typing import Any
 
+from epochfence.calls.advice.rules import Advice, CallFacts, GivenUp
+from epochfence.calls.advice.texts import ADVICE, NO_FOLLOW_UP, describe_advice, describe_failure
 from epochfence.mcp_proxy.fence.server_errors import EXCERPT_CHARACTERS
 from epochfence.mcp_proxy.json_paths import text_of
 from epochfence.mcp_proxy.transport.messages import Message, object_in, to_line
 
-_LEAVE_IT = "Do not call it again for this request: tell the user, and let the user decide."
+_DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
+_REPEAT_UNCHANGED = ADVICE[Advice.REPEAT_UNCHANGED]
+_CHECK_FIRST = f"{ADVICE[Advice.CHECK_FIRST]} after the request has ended."
 IS_RUNNING = "has not answered yet."
-IS_UNKNOWN = "is in doubt: the server has not said whether it took effect. Check that before you repeat it."
+
 _ARGUMENT_CHARACTERS = 300
 
 
@@ -22,54 +25,46 @@ def nothing_done(tool: str, why: str) -> str:
 def perhaps_by_another(tool: str, why: str) -> str:
     """The text for a call with a key that was not started, while an earlier call with this key may still run."""
     earlier = "An earlier call with the same key may still be running"
-    return f"{tool} was not started by this call: {why}. {earlier}. {_LEAVE_IT}"
+    return f"{tool} was not started by this call: {why}. {earlier}. {_REPEAT_UNCHANGED}"
 
 
 def perhaps_another_account(tool: str, why: str) -> str:
     """The text for a call whose key was used by a client that may or may not have the same account."""
     return (
         f"{tool} was not started: {why}. It is not known whether both have one account; `account` in the fence's "
-        f"config can say it for later calls. {_LEAVE_IT}"
+        f"config can say it for later calls. {_DO_NOT_REPEAT}"
     )
 
 
-def being_undone(tool: str, why: str) -> str:
-    """The text for a call that was given up, and whose undo is running."""
-    return f"{tool} does not count as done: {why}. Whatever it did is being undone. {_LEAVE_IT}"
-
-
-def undone(tool: str, why: str) -> str:
-    """The text for a call that was given up, and whose effect is absent."""
-    return f"{tool} does not count as done: {why}. Whatever it did has been undone. {_LEAVE_IT}"
-
-
-def nobody_knows(tool: str, why: str) -> str:
-    """The text for a call that was given up and cannot be undone."""
-    return (
-        f"It is not known whether {tool} was done: {why}. It cannot be undone here, so a person must look. {_LEAVE_IT}"
-    )
+def given_up(tool: str, state: GivenUp, facts: CallFacts, cause: str | None = None) -> str:
+    """The text for a call whose success the log has not accepted."""
+    return f"{describe_failure(tool, state, facts, cause)} {describe_advice(state, facts)}"
 
 
 def not_recorded(tool: str) -> str:
     """The text for a call whose tool has run, while the log has not decided it."""
-    return f"It is not known yet whether {tool} counts as done: the fence does not answer. {_LEAVE_IT}"
+    return f"It is not known yet whether {tool} counts as done: the fence does not answer. {_DO_NOT_REPEAT}"
 
 
 def forgotten(tool: str) -> str:
     """The text for a call that the log does not know any more."""
-    return f"It is not known whether {tool} counts as done: the fence has forgotten the call. {_LEAVE_IT}"
+    return f"It is not known whether {tool} counts as done: the fence has forgotten the call. {_DO_NOT_REPEAT}"
 
 
 def under_way(tool: str) -> str:
-    """The text for a call that runs on. The fence will tell its end."""
-    return f"{tool} is still under way. Do not call it again: its end will be added to the answer of a later call."
+    """The text for a call that runs on."""
+    return f"{tool} is still under way, and its outcome is not known yet. {_REPEAT_UNCHANGED} {NO_FOLLOW_UP}"
 
 
-def not_repeated(tool: str) -> str:
-    """The text for the repeat of a call whose effect is not known."""
+def not_repeated(tool: str, *, has_key: bool) -> str:
+    """The text for the repeat of a call whose effect is not known. A key stays taken until that call is resolved."""
+    facts = f"{tool} was not run again: the server has not said whether an equal, earlier call took effect."
+    if has_key:
+        return f"{facts} {_DO_NOT_REPEAT}"
     return (
-        f"{tool} was not run again: the server has not said whether an equal, earlier call took effect. "
-        "Check whether its effect is there. If it is missing, call the tool again, and that call will run."
+        f"{facts} "
+        "Check for its effect now, even if you have before, because it may come late. Only if it is still missing, "
+        "or if the service rejects duplicates, call the tool again, and that call will run."
     )
 
 
@@ -90,7 +85,7 @@ def not_a_retry(tool: str, age_s: float, outcome: str | None) -> str:
         earlier = f"and another write has followed it. That call {outcome}"
     return (
         f"{tool} was not run again: an equal call was made {age_s:.0f} s ago, {earlier}\n"
-        "If you want a new run, call the tool again, and that call will run."
+        "Another equal call will run, and could duplicate it. Make one only if you want a second run."
     )
 
 
@@ -108,9 +103,16 @@ def has_succeeded(result: dict[str, Any]) -> str:
     return f"has succeeded, and its effect is kept, so it needs no retry. Its answer was: {answer[:EXCERPT_CHARACTERS]}"
 
 
+def is_in_doubt(*, is_idempotent: bool) -> str:
+    """The outcome of a call whose effect is not known."""
+    advice = _REPEAT_UNCHANGED if is_idempotent else _CHECK_FIRST
+    return f"is in doubt: the server has not said whether it took effect, and it may still do so. {advice}"
+
+
 def has_failed(error: bytes | None) -> str:
     """The outcome of a call that has no effect."""
-    return f"has failed, so it may be made again: {(error or b'it has no effect').decode(errors='replace')}"
+    reason = f": {error.decode(errors='replace')}" if error else "."
+    return f"has failed without an effect, so it may be made again{reason}"
 
 
 def with_notes(answer: Message, notes: list[str]) -> Message:

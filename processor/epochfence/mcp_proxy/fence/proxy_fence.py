@@ -9,6 +9,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from epochfence.calls import Calls, Ended
+from epochfence.calls.advice.texts import RETRY_WHEN_FREE
 from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.calls.open_calls import UnfinishedCall, as_target
 from epochfence.clients import FileJournal, connect
@@ -456,7 +457,7 @@ class ProxyFence(SessionFence):
                 return
         why = await self._why_not_started(call)
         if call.run is None:
-            call.tell(call.not_started(why))
+            call.tell(call.not_started(why, RETRY_WHEN_FREE))
             deciding.cancel()
 
     async def _why_not_started(self, call: ProxiedCall) -> str:

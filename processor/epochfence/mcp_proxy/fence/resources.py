@@ -54,14 +54,16 @@ async def newest_claimants(calls: Calls, resources: Iterable[str]) -> list[str]:
 
 
 async def why_blocked(calls: Calls, candidates: Iterable[str]) -> str:
-    """Words that name the first of these calls that is not over, and the command for it. Raises ClusterError."""
+    """Words that name the first of these calls that is not over. Raises ClusterError."""
     for call_id in candidates:
         state = await calls.log.state(call_id)
+        if is_over(state) and calls.unfinished.is_tool_running(call_id):
+            return f"{NOT_OVER}: the call {call_id} hangs, and blocks the object until its server answers or ends"
         if is_over(state):
             continue
-        resolve = f"`{command('resolve', call_id, '--keep')}` frees the object (`--done` if the call's effect is gone)"
         if isinstance(state, Escalated):
-            return f"{NOT_OVER}: the call {call_id} needs a person. {resolve}"
-        doing = "is running" if isinstance(state, Permit) else "is being undone"
-        return f"{NOT_OVER}: the call {call_id} {doing}. If it comes to need a person, {resolve}"
+            resolve = f"`{command('resolve', call_id, '--keep')}` (`--done` if the call's effect is gone)"
+            return f"{NOT_OVER}: the call {call_id} is flagged for an operator, who can free the object with {resolve}"
+        doing = "is running" if isinstance(state, Permit) else "is being undone or checked"
+        return f"{NOT_OVER}: the call {call_id} {doing}"
     return f"{NOT_OVER}. `epochfence mcp status` shows the calls that are not over"

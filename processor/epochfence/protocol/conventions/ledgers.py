@@ -196,11 +196,13 @@ class CallAwaited:
     """The fields that an adapter or the proxy has added to the request."""
     expects_person: bool = False
     """Whether the caller has read that the call was or may be escalated."""
+    expects_undo: bool = False
+    """Whether the caller has read that the call is not done. The end of its undo is then no news."""
 
     def to_fields(self) -> dict[str, Any]:
         """The JSON object that is stored."""
         own = _present(awaited=self.call_id, tool=self.tool, agent=self.agent, outer=self.outer)
-        return {**self.note, **own, **_present(person=self.expects_person or None)}
+        return {**self.note, **own, **_present(person=self.expects_person or None, not_done=self.expects_undo or None)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,7 +260,9 @@ class TurnMark:
 
 ConversationEntry = CallRequested | CallTakenBack | CallWaits | RollbackBegun | CallAwaited | CallTold | TurnMark
 
-_FIELDS_OF_A_REQUEST = frozenset({"call", "tool", "agent", "outer", "step", "first", "target", "awaited", "person"})
+_FIELDS_OF_A_REQUEST = frozenset(
+    {"call", "tool", "agent", "outer", "step", "first", "target", "awaited", "person", "not_done"}
+)
 
 
 def _conversation_entry(fields: Fields) -> ConversationEntry:
@@ -269,7 +273,8 @@ def _conversation_entry(fields: Fields) -> ConversationEntry:
         step, first_run, target = fields.get("step"), fields.get("first"), fields.get("target")
         return CallRequested(fields["call"], fields["tool"], agent, outer, step, first_run, note, target)
     if "awaited" in fields:
-        return CallAwaited(fields["awaited"], fields["tool"], agent, outer, note, fields.get("person", False))
+        expectations = fields.get("person", False), fields.get("not_done", False)
+        return CallAwaited(fields["awaited"], fields["tool"], agent, outer, note, *expectations)
     if "told" in fields:
         return CallTold(fields["told"], agent, fields.get("request"))
     if "taken_back" in fields:

@@ -1,0 +1,135 @@
+"""Words the cause, the effect and the advice for a model.
+
+No text promises a later message, because nothing wakes a model. None assumes a user, because a job has none. A ban
+names the one request, because a model takes "it" for the whole tool. Run `bench/agent_tasks` after any change.
+"""
+
+import math
+
+from epochfence.calls.advice.rules import (
+    NOT_DONE,
+    Advice,
+    CallFacts,
+    EffectStatus,
+    GivenUp,
+    choose_advice,
+    classify_effect,
+)
+from epochfence.calls.repetition_rules import TAKEN_BACK
+from epochfence.clients.outcomes import Compensated, Escalated, Kept
+from epochfence.protocol.conventions.remarks import ERROR
+
+ADVICE = {
+    Advice.RETRY: "You may retry it, correct it, or try something else.",
+    Advice.RETRY_IF_STILL_WANTED: "A new call is safe, but make one only if this is still wanted and not yet done.",
+    Advice.RETRY_ONLY_IF_ASKED: "Make this call again only if you are asked for it anew.",
+    Advice.TRY_ANOTHER_WAY: "Its retries are used up. You may correct it or try something else.",
+    Advice.REPEAT_UNCHANGED: (
+        "Calling it again with the same arguments is safe, cannot duplicate it, and may bring the outcome. "
+        "Do not change them or try another way."
+    ),
+    Advice.CHECK_FIRST: (
+        "Do not repeat this request blindly, because that could duplicate it. A repeat is safe if the service itself "
+        "rejects duplicates, or if a check shows that the effect is missing"
+    ),
+    Advice.DO_NOT_REPEAT: (
+        "Do not repeat this request or do it another way, because that could duplicate it. Other work can go on."
+    ),
+}
+FLAGGED = "It is flagged for an operator."
+NO_FOLLOW_UP = "Nothing will wake you when it ends, so promise no follow-up."
+RETRY_WHEN_FREE = "You may call it again, which waits once more."
+
+_EFFECTS = {
+    EffectStatus.ABSENT: "Any partial or late effect has been undone.",
+    EffectStatus.BEING_UNDONE: "Any partial or late effect is being undone automatically, so do not undo it yourself.",
+    EffectStatus.UNDER_WAY: "Its outcome is not known yet.",
+    EffectStatus.UNKNOWN: "It may have taken effect or may still do so, and it cannot be undone automatically.",
+    EffectStatus.ESCALATED: f"It may have taken effect. {FLAGGED}",
+    EffectStatus.KEPT: "An operator has decided that its effect stays.",
+}
+_FOUND_ABSENT = "It has been checked since, and no effect of it stands."
+_CAUSES = {
+    "deadline": "it did not answer in time",
+    "cancelled": "the request was cancelled",
+    "operator": "an operator has ended it",
+    "size": "its answer is too large",
+    "no body": "its answer cannot be recorded",
+}
+_LONG_WAIT_MS = 15_000
+
+
+def describe_failure(tool: str, state: GivenUp, facts: CallFacts, cause: str | None = None) -> str:
+    """What happened, and what is known of the effect. `cause` replaces the one in the log."""
+    if state.reason == TAKEN_BACK:
+        return describe_rollback(tool, state)
+    cause = cause or _describe_cause(state, facts)
+    effect = classify_effect(state, facts)
+    if effect in NOT_DONE:
+        was_checked = effect is EffectStatus.ABSENT and (facts.is_found_absent or not facts.can_undo)
+        return f"{tool} was not done: {cause}. {_FOUND_ABSENT if was_checked else _EFFECTS[effect]}"
+    if effect is EffectStatus.KEPT:
+        return f"{tool} was given up: {cause}. {_EFFECTS[effect]}"
+    if facts.has_used_all_attempts:
+        cause += ", and no attempt is left"
+    elif effect is EffectStatus.UNDER_WAY:
+        return f"{tool} is still under way: so far {cause}. {_EFFECTS[effect]}"
+    return f"It is not known whether {tool} was done: {cause}. {_EFFECTS[effect]}"
+
+
+def describe_advice(state: GivenUp, facts: CallFacts) -> str:
+    """What is safe now."""
+    advice = choose_advice(state, facts)
+    effect = classify_effect(state, facts)
+    if advice is Advice.CHECK_FIRST:
+        delay = _format_duration(facts.lands_within_ms)
+        return f"{ADVICE[advice]} {delay} or more after this failure. Other work can go on."
+    if effect is EffectStatus.UNDER_WAY:
+        return f"{ADVICE[advice]} {NO_FOLLOW_UP}"
+    if effect is EffectStatus.BEING_UNDONE and advice in (Advice.RETRY, Advice.RETRY_IF_STILL_WANTED):
+        return f"{ADVICE[advice]} {_describe_wait(state, facts)}".rstrip()
+    return ADVICE[advice]
+
+
+def describe_rollback(call: str, undo: object) -> str:
+    """A call that succeeded and was then rolled back. `undo` is the state of its undo."""
+    if isinstance(undo, Kept):
+        return f"{call} was done and was to be taken back, but an operator has decided that its effect stays."
+    if isinstance(undo, Escalated):
+        return f"{call} was done and could not be taken back. {FLAGGED}"
+    is_gone = isinstance(undo, Compensated) and not undo.unsettled
+    return f"{call} was done and then taken back. Its effect {'has been' if is_gone else 'is being'} undone."
+
+
+def cut_after_cause(message: str) -> str:
+    """Shorten an error that quotes the text of an inner call. That call's advice does not hold for the outer one."""
+    for sentence in (*_EFFECTS.values(), _FOUND_ABSENT, *ADVICE.values(), RETRY_WHEN_FREE):
+        message = message.partition(f". {sentence}")[0]
+    return message
+
+
+def _describe_cause(state: GivenUp, facts: CallFacts) -> str:
+    kind = state.reason.partition(": ")[0]
+    # After an error, lookups or retries may use up the time. The log then has the deadline as its reason.
+    if facts.error is not None and kind in ("error", "deadline", "unknown"):
+        return f"it failed ({': '.join(filter(None, facts.error))})"
+    if kind == "error":
+        return f"it failed ({state.reason.removeprefix(ERROR)})"
+    if kind == "cancelled" and facts.is_ended_by_framework:
+        return "the program stopped waiting for it"
+    return _CAUSES.get(kind, "it was interrupted")
+
+
+def _describe_wait(state: GivenUp, facts: CallFacts) -> str:
+    duration = _format_duration(facts.lands_within_ms)
+    if not state.reason.startswith(ERROR):
+        duration += ", or longer if the first request still runs"
+    wait = f"A retry with the same arguments waits for the undo, which can take {duration}."
+    if facts.lands_within_ms > facts.wait_timeout_ms:
+        return f"{wait} If it is turned away before then, it has no effect and can be sent again."
+    return wait if facts.lands_within_ms >= _LONG_WAIT_MS else ""
+
+
+def _format_duration(duration_ms: int) -> str:
+    seconds = math.ceil(duration_ms / 1000)
+    return f"{seconds} s" if seconds <= 120 else f"{math.ceil(seconds / 60):,} minutes"

@@ -1,0 +1,29 @@
+"""A model that does whatever a text permits. `python -m tests.support.black_box --obedient --show SEED` prints one."""
+
+from collections import Counter
+from unittest import mock
+
+import pytest
+
+from epochfence.calls.advice.rules import Advice
+from tests.support.black_box.obedient import CHECK, OTHER_WAY, SAME_CALL, play_obedient
+
+
+def test_following_the_advice_neither_doubles_nor_loses_an_effect():
+    scenarios = {seed: play_obedient(seed) for seed in (*range(30), 133, 375)}
+    assert {seed: scenario.faults for seed, scenario in scenarios.items() if scenario.faults} == {}
+    assert set(sum((scenario.retries for scenario in scenarios.values()), Counter())) == {SAME_CALL, OTHER_WAY, CHECK}
+
+
+@pytest.mark.parametrize(
+    ("function", "result", "first_seed"),
+    [
+        ("texts.choose_advice", Advice.RETRY, 0),
+        ("texts.choose_advice", Advice.REPEAT_UNCHANGED, 0),
+        ("facts._can_undo_inner_calls", True, 133),
+        ("texts._format_duration", "0 s", 375),
+    ],
+)
+def test_the_judge_notices_unsafe_advice(function, result, first_seed):
+    with mock.patch(f"epochfence.calls.advice.{function}", return_value=result):
+        assert any("doubled on advice" in dict(play_obedient(seed).faults) for seed in range(first_seed, 1_000))
