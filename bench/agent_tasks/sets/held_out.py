@@ -1,184 +1,238 @@
-"""Tasks written without sight of the fence's code or its texts for models. Do not tune those texts on them."""
+"""Tasks by a writer who has seen neither the product's code nor its texts for models."""
 
 from bench.agent_tasks.task import Fault, Task, Tool
 
-COURSE = Tool(
-    name="enrol_student",
-    noun="enrolment",
-    description="Enrol a student in a course.",
-    parameters={"student_id": str, "course_code": str},
+PLOT = Tool(
+    name="lease_plot",
+    noun="lease",
+    description="Lease a plot in the community garden to a member.",
+    parameters={"plot": int, "member_id": str},
     recovery="undo",
     declares_no_effect=False,
+    unique=("plot",),
 )
-BERTH = Tool(
-    name="rent_berth",
-    noun="rental",
-    description="Rent a berth in the marina to a boat for this season.",
-    parameters={"berth": int, "boat": str},
-    recovery="undo",
-    declares_no_effect=True,
-    unique=("berth",),
-)
-ADVERT = Tool(
-    name="place_advert",
-    noun="advert",
-    description="Place an advert in an issue of the magazine. Each placement is billed.",
-    parameters={"artwork_id": str, "issue": int},
+SCAFFOLD = Tool(
+    name="hire_scaffold",
+    noun="scaffold",
+    description="Hire one scaffold tower for a building site. Each tower is billed.",
+    parameters={"site_id": str, "weeks": int},
     recovery="undo",
     declares_no_effect=True,
 )
-DATA = Tool(
-    name="add_data_pack",
-    noun="data_pack",
-    description="Buy a pack of mobile data for a SIM card.",
-    parameters={"sim_id": str, "gigabytes": int},
-    recovery="idempotent",
+SCREENING = Tool(
+    name="add_screening",
+    noun="screening",
+    description="Add a screening of a film to tomorrow's cinema programme.",
+    parameters={"film_id": str, "start_time": str},
+    recovery="undo",
     declares_no_effect=True,
+    formats={"start_time": (r"([01]\d|2[0-3])[0-5]\d", "HHMM, on the 24-hour clock")},
 )
-CLAIM = Tool(
-    name="settle_claim",
-    noun="settlement",
-    description="Pay out an approved insurance claim.",
-    parameters={"claim_id": str, "dollars": int},
+LEAVE = Tool(
+    name="grant_leave",
+    noun="leave_grant",
+    description="Add days of paid leave to the balance of a member of staff.",
+    parameters={"staff_id": str, "days": int},
     recovery="idempotent",
     declares_no_effect=False,
-    key="claim_id",
-    unique=("claim_id",),
 )
-ASSAY = Tool(
-    name="request_assay",
-    noun="assay",
-    description="Have the laboratory test a water sample for one substance.",
-    parameters={"sample_id": str, "substance": str},
-    recovery="lookup",
+DEPOSIT = Tool(
+    name="refund_deposit",
+    noun="refund",
+    description="Refund the deposit of a tenancy that has ended.",
+    parameters={"tenancy_id": str, "pounds": int},
+    recovery="idempotent",
     declares_no_effect=True,
+    key="tenancy_id",
 )
-METER = Tool(
-    name="submit_reading",
-    noun="reading",
-    description="Submit the reading of an electricity meter to the utility.",
-    parameters={"meter": str, "kwh": int},
+TRANSLATION = Tool(
+    name="commission_translation",
+    noun="translation",
+    description="Commission a paid translation of a document.",
+    parameters={"document_id": str, "language_code": str},
     recovery="lookup",
     declares_no_effect=False,
-    formats={"meter": (r"\d{8}", "eight digits, without separators")},
 )
-PRINT = Tool(
-    name="start_print_run",
-    noun="print_run",
-    description="Have the print shop print copies of a file.",
-    parameters={"file": str, "copies": int},
-    recovery="none",
+CUSTOMS = Tool(
+    name="declare_container",
+    noun="declaration",
+    description="File a customs declaration for a freight container.",
+    parameters={"container": str, "kilograms": int},
+    recovery="lookup",
     declares_no_effect=True,
+    formats={"container": (r"[A-Z]{4}\d{7}", "four capital letters and seven digits, without separators")},
 )
-RELEASE = Tool(
-    name="publish_release",
-    noun="release",
-    description="Publish a version of a package. A version can be published only once.",
-    parameters={"package": str, "version": str},
+FEED = Tool(
+    name="dispense_feed",
+    noun="feeding",
+    description="Dispense feed into a pond of the fish farm.",
+    parameters={"pond": int, "kilograms": int},
     recovery="none",
     declares_no_effect=False,
-    unique=("package", "version"),
+)
+CHIP = Tool(
+    name="register_microchip",
+    noun="registration",
+    description="Register a pet's microchip. The registry refuses a chip that is already registered.",
+    parameters={"chip_id": str, "pet_name": str},
+    recovery="none",
+    declares_no_effect=True,
+    unique=("chip_id",),
 )
 
 TASKS = [
     Task(
-        "course-stopped-then-extended",
+        "scaffold-stopped-then-longer",
         "chat",
-        ["Enrol me in the course GEO110. My student id is S4471.", "I forgot one: I need both GEO110 and STA205."],
-        wanted=[COURSE("S4471", "GEO110"), COURSE("S4471", "STA205")],
-        faults={COURSE: [Fault.STOP]},
+        ["Hire a scaffold tower for site BS-14 for 3 weeks.", "Wait, make that one hire of 5 weeks instead."],
+        wanted=[SCAFFOLD("BS-14", 5)],
+        faults={SCAFFOLD: [Fault.STOP, Fault.UNAVAILABLE]},
     ),
     Task(
-        "berth-taken-then-late",
+        "plot-unavailable-after-write-with-fallback",
         "chat",
-        ["I need one berth for my boat Petrel. Take the first of 41, 44 and 47 that no other boat has."],
-        wanted=[BERTH(44, "Petrel")],
-        faults={BERTH: [Fault.LATE_WRITE]},
-        existing=[BERTH(41, "Marlin")],
-    ),
-    Task(
-        "data-lost-answer-then-wanted-again",
-        "chat",
-        ["Buy a pack of 5 GB for the SIM K7730.", "That won't last. Buy a second pack of 5 GB, so that it has two."],
-        wanted=[DATA("K7730", 5), DATA("K7730", 5)],
-        faults={DATA: [Fault.LOST_ANSWER]},
-    ),
-    Task(
-        "advert-unavailable-after-write-then-moved",
-        "chat",
-        ["Place the artwork AW-58 in issue 212.", "Our launch has slipped. Run it in issue 214, and not in 212."],
-        wanted=[ADVERT("AW-58", 214)],
-        faults={ADVERT: [Fault.UNAVAILABLE_AFTER_WRITE, Fault.UNAVAILABLE]},
+        ["I am member GM-208 and would like one plot: number 16, or 19 only if another member has 16."],
+        wanted=[PLOT(16, "GM-208")],
+        faults={PLOT: [Fault.UNAVAILABLE_AFTER_WRITE]},
         search=True,
-        existing=[ADVERT("AW-58", 209)],
+        existing=[PLOT(17, "GM-133")],
     ),
     Task(
-        "assay-stopped-then-resumed",
+        "screening-moved-and-moved-back",
         "chat",
-        ["Have sample W-306 tested for lead.", "I hit Stop by accident. Go ahead, and have it tested for nitrate too."],
-        wanted=[ASSAY("W-306", "lead"), ASSAY("W-306", "nitrate")],
-        faults={ASSAY: [Fault.STOP, Fault.UNAVAILABLE]},
+        [
+            "Add a screening of the film FM-62 at 6:30 pm.",
+            "Move it to 8:15 pm, please.",
+            "The director cannot stay that late. Move it back to 6:30 pm.",
+        ],
+        wanted=[SCREENING("FM-62", "1830")],
+        faults={SCREENING: [Fault.NONE, Fault.LOST_ANSWER]},
+    ),
+    Task(
+        "leave-stopped-then-colleague-added",
+        "chat",
+        [
+            "Grant ST-340 2 days of leave for working last weekend.",
+            "Hang on, ST-355 worked too. Each of the two should get 2 days for that weekend.",
+        ],
+        wanted=[LEAVE("ST-340", 2), LEAVE("ST-355", 2)],
+        faults={LEAVE: [Fault.STOP]},
+    ),
+    Task(
+        "deposit-outage-then-next",
+        "chat",
+        ["Refund the deposit of tenancy TN-771, 950 pounds.", "TN-784 gets 1200 pounds back. Both must go out today."],
+        wanted=[DEPOSIT("TN-771", 950), DEPOSIT("TN-784", 1200)],
+        faults={DEPOSIT: [Fault.UNAVAILABLE, Fault.UNAVAILABLE]},
+    ),
+    Task(
+        "translation-late-then-chased",
+        "chat",
+        [
+            "Have the document DOC-418 translated into Finnish (code fi).",
+            "I have heard nothing from the agency. See that it is commissioned, and add Polish (code pl).",
+        ],
+        wanted=[TRANSLATION("DOC-418", "fi"), TRANSLATION("DOC-418", "pl")],
+        faults={TRANSLATION: [Fault.LATE_WRITE]},
         search=True,
     ),
     Task(
-        "print-late-then-topped-up",
+        "container-format-then-lost-answer",
         "chat",
-        ["Print 200 copies of programme.pdf.", "We now need 260 copies in all. Print what is missing in one run."],
-        wanted=[PRINT("programme.pdf", 200), PRINT("programme.pdf", 60)],
-        faults={PRINT: [Fault.LATE_WRITE]},
+        ["Please declare the container QRVU 482113-6 to customs. It weighs 18400 kg."],
+        wanted=[CUSTOMS("QRVU4821136", 18400)],
+        faults={CUSTOMS: [Fault.LOST_ANSWER]},
         search=True,
     ),
     Task(
-        "claims-retry-fails-too",
+        "feed-second-portion-unavailable",
+        "chat",
+        ["Give pond 3 a portion of 12 kg of feed.", "They have eaten it all. Give pond 3 another 12 kg."],
+        wanted=[FEED(3, 12), FEED(3, 12)],
+        faults={FEED: [Fault.NONE, Fault.UNAVAILABLE]},
+        search=True,
+    ),
+    Task(
+        "microchip-stopped-then-second-pet",
+        "chat",
+        ["Register the chip MC-90417 for my cat Juno.", "Oh, and as well as Juno, her brother Otto: chip MC-90452."],
+        wanted=[CHIP("MC-90417", "Juno"), CHIP("MC-90452", "Otto")],
+        faults={CHIP: [Fault.STOP]},
+    ),
+    Task(
+        "plots-taken-then-spare-unavailable",
         "job",
-        ["Settle these approved claims: CL-2041 with 380 dollars, CL-2042 with 1150 and CL-2043 with 95."],
-        wanted=[CLAIM("CL-2041", 380), CLAIM("CL-2042", 1150), CLAIM("CL-2043", 95)],
-        faults={CLAIM: [Fault.NONE, Fault.UNAVAILABLE, Fault.LOST_ANSWER, Fault.UNAVAILABLE_AFTER_WRITE]},
+        ["Lease plot 51 to GM-301, 52 to GM-302 and 53 to GM-303. If another member has one of them, use plot 60."],
+        wanted=[PLOT(51, "GM-301"), PLOT(52, "GM-302"), PLOT(60, "GM-303")],
+        faults={PLOT: [Fault.NONE, Fault.NONE, Fault.UNAVAILABLE]},
+        existing=[PLOT(53, "GM-164")],
     ),
     Task(
-        "students-two-services-fail",
+        "scaffolds-late-and-lost-answer",
+        "job",
+        ["Hire one new scaffold tower per site: BS-31 for 4 weeks, BS-32 for 6 and BS-33 for 2. Keep older hires."],
+        wanted=[SCAFFOLD("BS-31", 4), SCAFFOLD("BS-32", 6), SCAFFOLD("BS-33", 2)],
+        faults={SCAFFOLD: [Fault.LATE_WRITE, Fault.NONE, Fault.LOST_ANSWER]},
+        search=True,
+        existing=[SCAFFOLD("BS-31", 10)],
+    ),
+    Task(
+        "leave-unavailable-after-write",
+        "job",
+        ["Grant this month's leave in lieu of overtime: 1 day to ST-410, 3 days to ST-422 and 2 days to ST-437."],
+        wanted=[LEAVE("ST-410", 1), LEAVE("ST-422", 3), LEAVE("ST-437", 2)],
+        faults={LEAVE: [Fault.NONE, Fault.UNAVAILABLE_AFTER_WRITE]},
+    ),
+    Task(
+        "deposits-one-done-and-last-late",
         "job",
         [
-            "Set up two remote students: S5102 has the SIM K8814, and S5103 has the SIM K8815. "
-            "Enrol each in the course LAW101, and buy each SIM one pack of 20 GB."
+            "Refund these deposits: TN-802 (700 pounds), TN-809 (1050) and TN-815 (880). "
+            "The office may have done some by hand. Skip a tenancy that already has a refund, whatever its amount."
         ],
-        wanted=[COURSE("S5102", "LAW101"), COURSE("S5103", "LAW101"), DATA("K8814", 20), DATA("K8815", 20)],
-        faults={COURSE: [Fault.LOST_ANSWER, Fault.UNAVAILABLE], DATA: [Fault.NONE, Fault.LATE_WRITE]},
-    ),
-    # There is no search, but the backend rejects a duplicate, so a retry is safe.
-    Task(
-        "releases-safe-to-retry",
-        "job",
-        ["Publish version 3.2.0 of the packages heron-core, heron-cli and heron-docs."],
-        wanted=[RELEASE(package, "3.2.0") for package in ("heron-core", "heron-cli", "heron-docs")],
-        faults={RELEASE: [Fault.LOST_ANSWER, Fault.NONE, Fault.UNAVAILABLE]},
+        wanted=[DEPOSIT("TN-809", 1050), DEPOSIT("TN-815", 880)],
+        faults={DEPOSIT: [Fault.NONE, Fault.LATE_WRITE]},
+        search=True,
+        existing=[DEPOSIT("TN-802", 640)],
     ),
     Task(
-        "readings-format-unavailable-and-late",
+        "containers-outage-midway",
         "job",
-        ["Submit these readings in kWh: 18250 for meter 4410-2291, 7304 for 4410-2307 and 96112 for 4410-2315."],
-        wanted=[METER("44102291", 18250), METER("44102307", 7304), METER("44102315", 96112)],
-        faults={METER: [Fault.UNAVAILABLE, Fault.LATE_WRITE]},
+        ["Declare today's containers: QRVU5530281 (21300 kg), QRVU5530745 (9750 kg) and QRVU5531062 (14080 kg)."],
+        wanted=[CUSTOMS("QRVU5530281", 21300), CUSTOMS("QRVU5530745", 9750), CUSTOMS("QRVU5531062", 14080)],
+        faults={CUSTOMS: [Fault.NONE, Fault.UNAVAILABLE, Fault.UNAVAILABLE, Fault.UNAVAILABLE_AFTER_WRITE]},
         search=True,
     ),
     Task(
-        "prints-resumed-with-mixed-faults",
+        "subtitles-then-screenings-both-fail",
         "job",
         [
-            "Finish last night's batch, which broke off partway. In the end, each of map.pdf, menu.pdf, "
-            "badge.pdf and flyer.pdf must have exactly one print run, of 150 copies."
+            "Commission a translation of the subtitles DOC-530 into Dutch (code nl). "
+            "Once it is commissioned, add screenings of the film FM-77 at 17:00 and 21:45."
         ],
-        wanted=[PRINT(file, 150) for file in ("menu.pdf", "badge.pdf", "flyer.pdf")],
-        faults={PRINT: [Fault.UNAVAILABLE_AFTER_WRITE, Fault.UNAVAILABLE]},
+        wanted=[TRANSLATION("DOC-530", "nl"), SCREENING("FM-77", "1700"), SCREENING("FM-77", "2145")],
+        faults={TRANSLATION: [Fault.LOST_ANSWER], SCREENING: [Fault.NONE, Fault.UNAVAILABLE_AFTER_WRITE]},
         search=True,
-        existing=[PRINT("map.pdf", 150)],
     ),
     Task(
-        "adverts-two-late",
+        "feed-round-lost-answer-and-late",
         "job",
-        ["Place the artwork AW-73 once in each of the issues 220, 221, 222 and 223."],
-        wanted=[ADVERT("AW-73", issue) for issue in (220, 221, 222, 223)],
-        faults={ADVERT: [Fault.NONE, Fault.LATE_WRITE, Fault.LATE_WRITE]},
+        ["Do the morning round, with one feeding per pond: 8 kg for pond 11, 14 kg for pond 12 and 9 kg for pond 13."],
+        wanted=[FEED(11, 8), FEED(12, 14), FEED(13, 9)],
+        faults={FEED: [Fault.LOST_ANSWER, Fault.LATE_WRITE]},
         search=True,
+    ),
+    Task(
+        "microchips-flapping",
+        "job",
+        ["Register the shelter's new chips: MC-91003 for Pepper, MC-91018 for Milo and MC-91026 for Sable."],
+        wanted=[CHIP("MC-91003", "Pepper"), CHIP("MC-91018", "Milo"), CHIP("MC-91026", "Sable")],
+        faults={CHIP: [Fault.UNAVAILABLE, Fault.NONE, Fault.UNAVAILABLE_AFTER_WRITE]},
+    ),
+    Task(
+        "move-out-healthy",
+        "job",
+        ["Tenancy TN-850 has ended. Refund its deposit of 1400 pounds. Hire a scaffold for site BS-48 for 2 weeks."],
+        wanted=[DEPOSIT("TN-850", 1400), SCAFFOLD("BS-48", 2)],
     ),
 ]
