@@ -77,7 +77,7 @@ def test_a_call_must_wait_for_the_running_undo_of_a_resolved_one(seed):
     "seed", [1819, 1982, 2825, *(pytest.param(seed, marks=pytest.mark.rotating) for seed in range(100))]
 )
 def test_reused_ids_merge_no_requests(seed):
-    assert play_reused_ids(seed).faults == []
+    assert not play_reused_ids(seed).faults
 
 
 @pytest.mark.parametrize(
