@@ -66,7 +66,6 @@ def run(folder: Path, url: str, arm: str, model: str, *only: str) -> dict[str, J
 RETRIED = ("stock-unavailable-after-write", "rooms-late", "tickets-unavailable-after-write")
 
 
-@pytest.mark.once
 @pytest.mark.parametrize("arm", ["loop", "mcp"])
 def test_blind_retries_leave_silent_duplicates_without_the_fence(tmp_path: Path, url: str, arm: str) -> None:
     tasks = run(tmp_path / "run", url, arm, "retrier", *RETRIED, "stock-outage")
@@ -75,7 +74,6 @@ def test_blind_retries_leave_silent_duplicates_without_the_fence(tmp_path: Path,
     assert [call["result"] for call in tasks["stock-outage"]["calls"][:3]] == ["Error: 503 Service Unavailable"] * 3
 
 
-@pytest.mark.once
 @pytest.mark.parametrize("arm", ["loop-fenced", "mcp-fenced"])
 def test_blind_retries_fail_behind_the_fence_only_without_an_undo(tmp_path: Path, url: str, arm: str) -> None:
     tasks = run(tmp_path / "run", url, arm, "retrier", *RETRIED, "emails-lost-answer")
@@ -105,7 +103,6 @@ def test_an_error_of_the_provider_fails_the_run(tmp_path: Path, url: str, capsys
     assert "not played to its end" in capsys.readouterr().out
 
 
-@pytest.mark.once
 def test_a_player_takes_steps_from_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "run"
     main(["start", str(folder), "--arm", "loop", "--model", "script", "--only", "room-stopped", "seat-taken"])
