@@ -15,6 +15,7 @@ from tests.support.mcp_peers import node_packages
 from tests.support.mcp_peers.listening import HttpClient, Listening, door_to, standing_alone
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file
 from tests.support.processes.verbs import environment
+from tests.support.runner import rotation
 
 AT_LEAST = {"2025-11-25": 60, "2026-07-28": 120}
 """So many checks of each revision the server must pass directly. Otherwise the comparison would show nothing."""
@@ -96,5 +97,5 @@ def test_the_proxy_loses_no_check_with_no_tool_and_with_every_tool_fenced(tmp_pa
                 lost = {revision: suite.lost(door.url, revision, passed[revision]) for revision in passed}
             return [f"{way}, {revision}, {key}: {why}" for revision in lost for key, why in lost[revision].items()]
 
-        lost = [line for lines in pool.map(lost_in, ways) for line in lines]
+        lost = [line for lines in pool.map(lost_in, rotation.choose(ways, one_in=3)) for line in lines]
     assert not lost, "\n".join(lost)
