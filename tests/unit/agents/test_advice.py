@@ -184,6 +184,15 @@ async def test_an_outer_call_may_be_retried_only_if_its_inner_calls_can_be_undon
     assert (text.count(MAY_RETRY), text.count(FORBIDDEN), "503" in text) == (has_undo, not has_undo, True), text
 
 
+@scene
+async def test_a_call_that_is_its_own_inner_call_by_its_key_still_gets_a_text(shop):
+    @fenced(undo=nothing, key="order", timeout=5)
+    async def ship(order: int) -> None:
+        await ship(order)
+
+    assert "did not answer in time" in str(await shop.ask(await shop.open(ship), ship, 7))
+
+
 @pytest.mark.parametrize("is_in_doubt", [False, True])
 @scene
 async def test_an_unfenced_tool_is_not_to_be_retried_if_one_of_its_calls_may_stand(shop, is_in_doubt):

@@ -69,7 +69,7 @@ async def _can_undo(services: Services, tool: Tool, state: GivenUp, run: Run | N
     labels = (await calls.tool_call(*ref_of(state))).labels
     if KEY in labels and await has_earlier_effect(calls, ref_of(state)):
         return False
-    return await _can_undo_inner_calls(calls, tools, state)
+    return await _can_undo_inner_calls(calls, tools, state, {state.call_id})
 
 
 async def _read_inner_calls(calls: CallLog, outer: Opened) -> list[ledgers.InnerCallEntry]:
@@ -78,15 +78,18 @@ async def _read_inner_calls(calls: CallLog, outer: Opened) -> list[ledgers.Inner
     return [numbered.entry for numbered in await ledger.entries(await ledger.head())]
 
 
-async def _can_undo_inner_calls(calls: CallLog, tools: Mapping[str, Tool], outer: Opened) -> bool:
+async def _can_undo_inner_calls(calls: CallLog, tools: Mapping[str, Tool], outer: Opened, visited: set[str]) -> bool:
     for inner in await _read_inner_calls(calls, outer):
+        if inner.call_id in visited:  # by its key, a call can be within several others, or within itself
+            continue
+        visited.add(inner.call_id)
         state = await calls.state(inner.call_id)
         if isinstance(state, Cancelled) or is_absent(state):
             continue
         has_undo = kind_of(inner.call_id) == TRANSACTION or (inner.tool in tools and tools[inner.tool].undo is not None)
         if not has_undo or isinstance(state, Escalated):
             return False
-        if state is not None and not await _can_undo_inner_calls(calls, tools, state):
+        if state is not None and not await _can_undo_inner_calls(calls, tools, state, visited):
             return False
     return True
 
