@@ -6,7 +6,7 @@ because ending it would leave the effect unknown. The successor's client reads w
 
 import asyncio
 
-from epochfence.mcp_proxy.fence import model_messages
+from epochfence.mcp_proxy.fence import result_notes
 from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, message_in, object_in, protocol_error, to_line
 from epochfence.mcp_proxy.transport.session import Account, Session
 
@@ -56,7 +56,7 @@ class OldServers:
         if not isinstance(result.get("content"), list) or (explained >= {*notes} and not result.get("isError")):
             return line
         explained.update(notes)
-        return to_line(model_messages.with_notes(answer, notes))
+        return to_line(result_notes.with_notes(answer, notes))
 
     async def explain_failed_start(self, session: Session) -> None:
         """If a server has ended before its first answer, give its client an error that can carry the notes."""

@@ -17,7 +17,7 @@ from epochfence.calls.finishing.client_retries import Fate, Repeat, RepeatAction
 from epochfence.calls.finishing.deliveries import Deliveries, Delivery
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Log
-from epochfence.mcp_proxy.fence import model_messages
+from epochfence.mcp_proxy.fence import model_messages, result_notes
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.recipients import Recipients, may_repeat
@@ -98,11 +98,11 @@ class Finishing:
         """Do what the rule says. `first` is the earlier call if the repeat has waited for it in this daemon."""
         if facts.action is RepeatAction.REPLAY:
             answer = {"result": self._read_body(earlier.payload)}
-            if model_messages.can_take_notes(answer):
+            if result_notes.can_take_notes(answer):
                 note = model_messages.repeated_answer_note(
                     repeat.name, is_of_this_client=earlier.client() is repeat.session
                 )
-                answer = model_messages.with_notes(answer, [note])
+                answer = result_notes.with_notes(answer, [note])
             self._tell(repeat, earlier, repeat.line_for(answer))
         elif facts.action is RepeatAction.WAIT:
             repeat.tell(model_messages.under_way(repeat.name))
@@ -211,7 +211,7 @@ class Finishing:
             return line
         ended = [other for other in pending if self.recipients.is_note_due(session, other)]
         answer = message_in(line) if ended else None
-        if answer is None or not model_messages.can_take_notes(answer):
+        if answer is None or not result_notes.can_take_notes(answer):
             return line
         notes = []
         for delivery in ended[:_NOTES_IN_AN_ANSWER]:
@@ -220,7 +220,7 @@ class Finishing:
                 model_messages.note(delivery.tool.partition("/")[2], arguments, self._outcome_of(delivery, session))
             )
             self.recipients.note_sent(delivery, session, request_id, as_note=True)
-        return to_line(model_messages.with_notes(answer, notes))
+        return to_line(result_notes.with_notes(answer, notes))
 
     def _outcome_of(self, delivery: Delivery, session: Session) -> str:
         """The outcome of a call, in words for the model."""

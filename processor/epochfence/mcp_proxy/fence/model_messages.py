@@ -1,4 +1,4 @@
-"""The proxy's texts for a model, and their places in a tool's result. `calls.advice` has the rules for them."""
+"""The proxy's texts for a model. `calls.advice` has the rules for them."""
 
 import json
 from typing import Any
@@ -7,7 +7,7 @@ from epochfence.calls.advice.rules import Advice, CallFacts, GivenUp
 from epochfence.calls.advice.texts import ADVICE, NO_FOLLOW_UP, describe_advice, describe_failure
 from epochfence.mcp_proxy.fence.server_errors import EXCERPT_CHARACTERS
 from epochfence.mcp_proxy.json_paths import text_of
-from epochfence.mcp_proxy.transport.messages import Message, object_in, to_line
+from epochfence.mcp_proxy.transport.messages import Message, to_line
 
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
 _REPEAT_UNCHANGED = ADVICE[Advice.REPEAT_UNCHANGED]
@@ -113,28 +113,6 @@ def has_failed(error: bytes | None) -> str:
     """The outcome of a call that has no effect."""
     reason = f": {error.decode(errors='replace')}" if error else "."
     return f"has failed without an effect, so it may be made again{reason}"
-
-
-def with_notes(answer: Message, notes: list[str]) -> Message:
-    """A copy of a tool's answer, with a text part for each note after its own parts.
-
-    Some clients show `structuredContent` only if an answer has no parts. Such an answer gets its data as a text first.
-    """
-    result = answer["result"]
-    own_parts = result.get("content", [])
-    texts = notes
-    if not own_parts and "structuredContent" in result:
-        texts = [json.dumps(result["structuredContent"], ensure_ascii=False), *notes]
-    new_parts = [{"type": "text", "text": text} for text in texts]
-    return answer | {"result": result | {"content": [*own_parts, *new_parts]}}
-
-
-def can_take_notes(answer: Message) -> bool:
-    """Whether an answer is the result of a tool. An error of the protocol, a task and a question have no content."""
-    result = object_in(answer, "result")
-    if result.get("resultType", "complete") != "complete" or "task" in result or "result" not in answer:
-        return False
-    return isinstance(result.get("content", []), list)
 
 
 def error_result(words: str) -> dict[str, Any]:
