@@ -54,8 +54,9 @@ print(json.dumps({"count": len(names), "missing": missing}))
 OF_AN_EXTRA = {
     "agents.fastmcp": "fastmcp",
     "agents.google_adk": "google",
-    "agents.langchain": "langchain_core",
-    "agents.history.langchain_messages": "langchain_core",
+    "agents.langchain": "langgraph",
+    "agents.history.langchain_messages": "langgraph",
+    "agents.history.langgraph_runs": "langgraph",
     "agents.history.langgraph_streams": "langchain_core",
     "agents.mcp": "mcp",
     "agents.mcp_versions": "mcp",
