@@ -44,6 +44,9 @@ class ObedientScenario(Scenario):
     async def _converse(self, history):
         for number, turn in enumerate(self.plan.conversations[history.name]):
             await asyncio.sleep(turn.pause_s)
+            if turn.jobs and self.plan.seed % 2 == 0:  # only the failure of a plain step is retried
+                turn.kind = "step"
+                turn.duplicate_after_s = None
             await self._take_turn(history, str(number), turn)
             if turn.kind == "step" and turn.duplicate_after_s is None:
                 for job in turn.jobs:
