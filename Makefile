@@ -115,7 +115,7 @@ $(DOCS)/.installed: pyproject.toml $(LOCK)
 test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: under five minutes
 	@$(BIN)/python -m tests.support.runner.suites --types $(or $(SUITES),quick)
 
-test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: about twenty minutes
+test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: under half an hour
 	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
 
 test-release: lint compiled google-adk ## Run all suites with every seed and case, of which the two above take a share: an hour
