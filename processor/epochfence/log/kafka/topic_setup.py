@@ -171,6 +171,8 @@ def apply_topics(
     refuse_two_copies(replication)
     where = str(reader_config["bootstrap.servers"])
     cluster = _describe(admin, prefix, where)
+    if cluster.topics:  # another process may have just created them, and their leaders may not know yet
+        wait_for_every_broker(admin, cluster.brokers, {topic_name(prefix, name): {} for name in cluster.topics})
     count = _count_for_new(_pinned_count(admin, reader_config, cluster), partitions)
     done = []
     for name, spec in load_topic_specs().items():
