@@ -10,6 +10,7 @@ from difflib import get_close_matches
 from itertools import chain
 from typing import NamedTuple
 from urllib.parse import quote
+from uuid import UUID
 
 from epochfence.audit.archive import Archive, read_decisions
 from epochfence.audit.outcome_counts import Overview, Wanted
@@ -33,7 +34,6 @@ _FEW = 1_000
 """The stories of this many calls are read faster than the states of all calls."""
 _BETWEEN_WORDS = r"""[\s"=:,{}\\]+"""
 """A name and its value are written in many ways: `order 4711`, `order=4711`, `"order":4711`."""
-_UUID_OF_A_CALL = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 _MOST_TOOLS = 10_000
 _NAMED_TOOLS = 8
 
@@ -64,9 +64,11 @@ def find(
     are left out, unless `anywhere` is set. Raises UsageError for a text that is too long or a tool that the log does
     not know, and the errors of `read_decisions`.
     """
+    uuid = _as_call_uuid(text)
+    by_uuid = [] if uuid is None else list(_marks_by_uuid(archive, uuid, within))
     with Overview() as overview:
         if text:
-            marks = chain(_marks(archive, _Text(text), within), _marks_by_uuid(archive, text.lower(), within))
+            marks = chain(_marks(archive, _Text(text), within), by_uuid)
             marked, whole = overview.mark(marks)
         else:
             marked = 0
@@ -82,6 +84,9 @@ def find(
             chosen, count = overview.newest(wanted, most, whole_word=whole_word if text else None)
     since_ms = max(0, min((at_ms for _, at_ms in chosen), default=0) - CLOCKS_DIFFER_MS)
     stories = list(filter(wanted.fits, read_stories(archive, [call_id for call_id, _ in chosen], since_ms)))
+    ids_by_uuid = {call_id for call_id, _, _ in by_uuid}
+    # An expired id comes again with another UUID.
+    stories = [story for story in stories if story.call_id not in ids_by_uuid or story.uuid == uuid]
     if not stories and wanted.tool is not None:
         require_known_tool(wanted.tool, tools_in(archive))
     calls = len(stories) if len(chosen) == count else count
@@ -143,10 +148,17 @@ def _marks(archive: Archive, text: _Text, within: TimeRange) -> Iterator[tuple[s
                         yield event.call_id, timestamp_ms, text.is_word_in(said)
 
 
+def _as_call_uuid(text: str) -> str | None:
+    """The text as a dashed UUID in lower case, if it can be that of a call. Backends print UUIDs in many forms."""
+    try:
+        uuid = UUID(text.lower())
+    except ValueError:
+        return None
+    return str(uuid) if uuid.version == 5 else None
+
+
 def _marks_by_uuid(archive: Archive, uuid: str, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
     """The calls with this UUID. The log does not store it, so it is derived from the key of each dispatch."""
-    if not _UUID_OF_A_CALL.fullmatch(uuid):
-        return
     for number in archive.partitions:
         for decided in read_decisions(archive, number, within):
             dispatch = decided.decision.dispatch

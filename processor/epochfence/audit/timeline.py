@@ -185,7 +185,8 @@ class Timeline:
             return self
         story = replace(self.story, log_options=log_options)
         if not bodies:
-            story = replace(story, arguments=None, answer=None)
+            key = story.idempotency_key if story.uuid else ""  # only the bodies may show that no tool got the key
+            story = replace(story, arguments=None, answer=None, idempotency_key=key)
         return replace(self, story=story)
 
     @property

@@ -33,7 +33,7 @@ def register(audit: typer.Typer) -> None:
 
 def find(
     text: Annotated[
-        str | None, typer.Argument(metavar="TEXT", help="An order number, address, trace id or error message.")
+        str | None, typer.Argument(metavar="TEXT", help="An order number, address, UUID, trace id or error message.")
     ] = None,
     since: Since = None,
     until: Until = None,
@@ -59,7 +59,7 @@ def find(
 
     The search is case-insensitive, and covers ids, labels, arguments, results and errors, including those of expired
     calls. Whole-word matches take precedence, so 4711 then does not find 14711. `order 4711` also matches `"order":
-    4711`. Without TEXT, only the options filter.
+    4711`. A `this_call().uuid` finds its call, with or without dashes. Without TEXT, only the options filter.
 
     Exits with 1 if nothing matches.
     """

@@ -49,6 +49,11 @@ def arguments_in(body: bytes | None) -> Any:
     return {name: argument for name, argument in value.items() if name not in _OF_A_FENCE}
 
 
+def is_proxied(story: CallView) -> bool:
+    """Whether the MCP proxy has made the call. Only the arguments show it."""
+    return _is_of_the_proxy(value_of(story.arguments))
+
+
 def _is_of_the_proxy(arguments: Any) -> bool:
     return isinstance(arguments, dict) and arguments.keys() >= _OF_THE_PROXY
 
@@ -58,7 +63,7 @@ def answer_of(story: CallView) -> Any:
     value = value_of(story.answer)
     if not isinstance(value, dict):
         return value
-    if not _is_of_the_proxy(value_of(story.arguments)):
+    if not is_proxied(story):
         return value.get("returned", value)
     match value:
         case {"structuredContent": dict(answer)} | {"content": [{"type": "text", "text": str(answer)}]}:

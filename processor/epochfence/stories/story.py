@@ -5,6 +5,7 @@ from typing import Any
 
 from epochfence.call_view import CallView
 from epochfence.stories import sentences
+from epochfence.stories.backend_uuid import backend_uuid
 from epochfence.stories.bodies import answer_of, arguments_of
 from epochfence.stories.commands import first_command
 
@@ -36,12 +37,17 @@ class Story(CallView):
         return first_command(self)
 
     @property
+    def uuid(self) -> str | None:
+        """The `this_call().uuid` of the call's tool, or None if no tool got one."""
+        return backend_uuid(self)
+
+    @property
     def dedup_key(self) -> str:
         """32 hex digits that all alerts of this call and their all-clear share, from any replica and from `watch`."""
         return sha256(f"{self.tool}\0{self.undo_call_id or self.call_id}".encode()).hexdigest()[:32]
 
     def to_json(self, *, bodies: bool = False) -> dict[str, Any]:
-        """The story as a flat object. Only with `bodies` does it have the arguments, the answer and the sentence."""
+        """The story as a flat object. Only with `bodies` does it have arguments, answer, sentence and keys."""
         return as_json(self, bodies=bodies)
 
     def __str__(self) -> str:
@@ -76,5 +82,9 @@ def as_json(story: CallView, *, bodies: bool) -> dict[str, Any]:
     }
     if not bodies:
         return flat
-    more = {"sentence": sentences.story_of(story), "idempotency_key": story.idempotency_key}
+    more = {
+        "sentence": sentences.story_of(story),
+        "idempotency_key": story.idempotency_key,
+        "uuid": backend_uuid(story),
+    }
     return flat | more | {"arguments": arguments_of(story), "answer": answer_of(story)}

@@ -66,6 +66,7 @@ def test_the_ghost_write_as_a_person_reads_it(tell: Tell) -> None:
         "arguments seat 12",
         "answer seat 12 held",
         "key 7@0",
+        "uuid 48fe8ea1-5e72-57be-ba97-32e82c50c459",
     ]
     head, _, *rest = events.splitlines()
     assert head == "call 7, partition 0: 4 decisions, COMMITTED in epoch 3, unsettled"

@@ -108,3 +108,5 @@ def story_fields(story: Story, *, whole: bool = False, conversation: bool = True
         yield StoryField("answer", answer_of(story), FieldKind.BODY)
     if whole and story.idempotency_key:
         yield StoryField("key", story.idempotency_key)
+    if uuid := story.uuid:
+        yield StoryField("uuid", uuid)
