@@ -17,8 +17,9 @@ from tests.support.logs.written_log import where
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, run_verb, start_verb
 from tests.support.releases.earlier_version import EarlierProcessor, unpack_commit
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
 from tests.support.servers.topic_changes import create_topic
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 

@@ -3,8 +3,8 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import epochfence
-from tests.support.logs.file_log import until
 from tests.support.processes.hung_agent import close_hung_agent, frozen, recover
+from tests.support.waiting import until
 
 
 def test_an_agent_with_hung_threads_exits_and_the_next_one_undoes_its_calls(fenced, tmp_path):

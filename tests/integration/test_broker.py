@@ -7,9 +7,8 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import tomllib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import takewhile
@@ -39,6 +38,7 @@ from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.settings import load_settings
 from tests.support.servers.cluster import cannot
 from tests.support.servers.topic_changes import create_topic
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
@@ -98,13 +98,6 @@ def epochfence(*arguments: str, **variables: str) -> "subprocess.CompletedProces
         timeout=120,
         check=False,
     )
-
-
-def until(condition: Callable[[], bool], timeout_s: float = 60) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        time.sleep(0.05)
 
 
 def commit_one_record(bootstrap_servers: str, topic: str) -> None:

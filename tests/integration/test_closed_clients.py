@@ -17,7 +17,7 @@ from epochfence.log.topics import DECISIONS
 from tests.support.logs import builders
 from tests.support.processes.verbs import environment
 from tests.support.servers.cluster import kafka_clients
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]
 
@@ -149,7 +149,7 @@ ABANDONED = """
 import sys
 from epochfence.log.kafka.reconnect import lasting_admin
 from tests.support.servers.cluster import kafka_clients
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 lasting_admin({"bootstrap.servers": sys.argv[1]}).describe_cluster(request_timeout=0.3)
 until(lambda: not kafka_clients(), "the client has ended")

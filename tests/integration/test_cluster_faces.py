@@ -5,8 +5,8 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import until
 from tests.support.servers.topic_changes import create_topic
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -9,8 +9,9 @@ from tests.support.chaos.company_faults import aborts, calls
 from tests.support.logs import builders
 from tests.support.processes.status import ANY_PORT, ports, samples
 from tests.support.processes.verbs import run_verb
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
 from tests.support.servers.quotas import quota
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -20,7 +20,8 @@ from epochfence.settings import Settings, load_settings
 from tests.support.logs.builders import call
 from tests.support.programs.view_process import ViewProcess
 from tests.support.servers.cluster import Cluster, unique_prefix
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -5,7 +5,6 @@ import queue
 import signal
 import subprocess
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.sending import send_and_wait
 from tests.support.processes.verbs import run_verb, start_verb
 from tests.support.servers.cluster import Cluster, unique_prefix
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -36,13 +36,6 @@ EVENTS: list[dict[str, Any]] = [
 def send(cluster: Cluster, prefix: str, events: list[dict[str, Any]]) -> None:
     sent = run_verb("send", *where(cluster, prefix), stdin="".join(json.dumps(e) + "\n" for e in events).encode())
     assert sent.returncode == 0, sent.stderr
-
-
-def until(seen: Callable[[], bool], timeout_s: float = 60.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not seen():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 class Listening:

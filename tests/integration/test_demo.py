@@ -7,8 +7,7 @@ import os
 import re
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +23,7 @@ from epochfence.settings import Settings, load_settings
 from tests.support.logs.written_log import decision_value, opened, write
 from tests.support.processes.verbs import run_verb, start_verb
 from tests.support.servers.cluster import Cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -94,20 +94,13 @@ def test_piped_it_has_no_escape_codes_and_fits_100_columns(told: subprocess.Comp
 def test_its_topics_and_its_group_are_gone(cluster: Cluster, told: subprocess.CompletedProcess[bytes]) -> None:
     prefix = re.search(r"^topics +(\S+)\*", told.stdout.decode(), re.MULTILINE)
     assert prefix is not None
-    _until(lambda: not _left_of(cluster, prefix[1]))
+    until(lambda: not _left_of(cluster, prefix[1]))
 
 
 def _left_of(cluster: Cluster, prefix: str) -> list[str]:
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap_servers})
     groups = [group.group_id for group in admin.list_consumer_groups().result(timeout=60).valid]
     return [name for name in (*admin.list_topics(timeout=60).topics, *groups) if name.startswith(prefix)]
-
-
-def _until(seen: Callable[[], bool], timeout_s: float = 60.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not seen():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 # ---- the proof, on the topics that a run left -------------------------------------------------------------------
@@ -142,7 +135,7 @@ def test_the_proof_goes_red_when_the_log_is_damaged(cluster: Cluster, kept: tupl
     admin = AdminClient(admin_config(settings, cluster.bootstrap_servers))
     cut = TopicPartition(archive.facts.decisions_topic, sound.heads[1].partition, 1)
     admin.delete_records([cut])[cut].result(timeout=60)
-    _until(lambda: not prove(archive).complete)
+    until(lambda: not prove(archive).complete)
     assert any("is verified after seq" in sentence for sentence in prove(archive).unverified)
 
 
@@ -195,7 +188,7 @@ def test_a_signal_leaves_nothing_behind(
     assert process.returncode == code
     assert said.decode().splitlines() == ["epochfence: interrupted. The demo has stopped everything that it started"]
     assert _processes_of(prefix) == []
-    _until(lambda: not _left_of(cluster, prefix))
+    until(lambda: not _left_of(cluster, prefix))
 
 
 @pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="finds processes in /proc")
@@ -210,4 +203,4 @@ def test_a_processor_that_dies_is_one_line_and_leaves_nothing_behind(
     assert said.decode().startswith("epochfence: the processor left with exit code -9")
     assert len(said.decode().splitlines()) == 1
     # Its group is another matter: a static member that was killed is in it until its session is over.
-    _until(lambda: set(_left_of(cluster, prefix)) <= {f"{prefix}processor"})
+    until(lambda: set(_left_of(cluster, prefix)) <= {f"{prefix}processor"})

@@ -24,8 +24,8 @@ from tests.support.processes.status import asked, get, samples
 from tests.support.processes.verbs import ROOT, environment
 from tests.support.servers import secure
 from tests.support.servers.cluster import cannot, free_port_pair
-from tests.support.servers.corner import until
 from tests.support.servers.pods import WORKLOADS, Pod, config_maps_and_secrets
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 

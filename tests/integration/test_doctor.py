@@ -24,8 +24,9 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.status import ANY_PORT, ports
 from tests.support.processes.verbs import command_line, environment, run_verb
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
 from tests.support.servers.hanging_transaction import PRODUCER_ID, leave_hanging
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -18,9 +18,9 @@ from epochfence.protocol.vocabulary import Orphans
 from tests.support.logs import shop
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import environment
-from tests.support.servers.corner import until
 from tests.support.servers.fenced import Fenced
 from tests.support.servers.postgres import Postgres
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

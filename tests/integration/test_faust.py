@@ -18,9 +18,10 @@ from epochfence.wire.schemas import INPUT_TOPICS, load_schema
 from tests.support.logs.builders import Log, call, result
 from tests.support.processes.faust_worker import FaustWorker
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
 from tests.support.servers.fenced import Fenced
 from tests.support.servers.topic_changes import create_topic
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

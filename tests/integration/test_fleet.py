@@ -17,7 +17,8 @@ from epochfence.settings import load_settings
 from epochfence.system import time_slices
 from tests.support.releases.earlier_version import environment_of, unpack_commit
 from tests.support.releases.replicas import Fleet, check_a_key_is_held, check_a_step_is_shared
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 VERSION_0_4_0 = "fecc13e"
 

@@ -12,7 +12,8 @@ from epochfence.log.kafka.options import sharing_reader_config
 from epochfence.log.kafka.reconnect import LastingConsumer
 from epochfence.operations import repair
 from epochfence.settings import load_settings
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -22,7 +22,8 @@ from tests.support.processes.java_program import BUILT, FOLDER
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import ROOT, run_verb
 from tests.support.servers.cluster import Cluster, cannot
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -16,6 +16,7 @@ from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
 from tests.support.servers import postgres as postgres_server
 from tests.support.servers.postgres import Postgres, Standby
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
@@ -47,12 +48,6 @@ def url(*ports: int) -> str:
     return f"postgresql+psycopg://tester@/postgres?{hosts}&target_session_attrs=read-write"
 
 
-async def until(seen: Callable[[], object]) -> None:
-    async with asyncio.timeout(30):
-        while not seen():
-            await asyncio.sleep(0.01)
-
-
 class Tool:
     """Runs until it may end, but for the calls that say "quick"."""
 
@@ -79,14 +74,14 @@ def test_a_start_that_the_standby_lacks_is_not_made_again_by_the_next_life(prima
             former = asyncio.ensure_future(gateway().run())
             paid = asyncio.ensure_future(planner.call("pay", b"seat 7", timeout_ms=LONG_MS))
             looked = asyncio.ensure_future(planner.call("look", b"seat 8", timeout_ms=LONG_MS))
-            await until(lambda: len(tool.runs) == 2)
+            await eventually(lambda: len(tool.runs) == 2)
             former.cancel()
             await asyncio.wait([former])
             await asyncio.to_thread(primary.crash)
             with standby.take_over():
                 async with gateway():
                     assert isinstance(await paid, Compensating)
-                    await until(lambda: len(tool.runs) == 3)
+                    await eventually(lambda: len(tool.runs) == 3)
                     tool.may_end.set()
                     assert isinstance(await looked, Committed)
                     assert isinstance(await planner.call("pay", b"quick", timeout_ms=LONG_MS), Committed)
@@ -106,7 +101,7 @@ def test_a_gateway_that_lives_goes_on_and_records_again_what_it_has_started(
             with ExitStack() as servers:
                 async with ToolGateway(connection, {"pay": tool}, journal=journal):
                     paid = asyncio.ensure_future(planner.call("pay", b"seat 7", timeout_ms=LONG_MS))
-                    await until(lambda: tool.runs)
+                    await eventually(lambda: tool.runs)
                     await asyncio.to_thread(primary.crash)
                     meanwhile = asyncio.ensure_future(planner.call("pay", b"quick", timeout_ms=LONG_MS))
                     promoted = servers.enter_context(standby.take_over())
@@ -142,7 +137,7 @@ def test_a_standby_that_no_commit_waits_for_is_told_or_refused(
     engine = create_engine(url(primary.port))
     with standby.follow():
         with primary.connect(autocommit=True) as connection:  # a standby answers before it has reached its primary
-            asyncio.run(until(lambda: connection.execute("SELECT pid FROM pg_stat_replication").fetchall()))
+            asyncio.run(eventually(lambda: connection.execute("SELECT pid FROM pg_stat_replication").fetchall()))
         SqlJournal(engine, asynchronous_standby="accept")
         assert "standby" not in caplog.text
         SqlJournal(engine)

@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, command_line, environment
-from tests.support.servers.corner import until
 from tests.support.servers.fenced import fence
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

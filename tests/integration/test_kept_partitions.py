@@ -10,7 +10,8 @@ from confluent_kafka import Producer
 from tests.support.logs import builders
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -4,7 +4,8 @@ import pytest
 
 from epochfence.agents import Fence, KeyConflictWarning, fenced, this_call
 from epochfence.settings import load_settings
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 
 def test_a_key_merges_no_requests_before_or_after_its_expiry(cluster, prefix, tmp_path):

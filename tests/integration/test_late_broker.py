@@ -17,8 +17,8 @@ from tests.support.chaos.brokers import Brokers
 from tests.support.chaos.proxy import FETCH, Fault, Proxy, Trap
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import until
 from tests.support.servers.topic_changes import set_topic, settings_at
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 

@@ -17,7 +17,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import load_settings
 from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, words
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -16,8 +16,8 @@ import pytest
 from tests.support.mcp_peers import node_packages
 from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, variables_of, words
 from tests.support.processes.verbs import command_line, environment
-from tests.support.servers.corner import until
 from tests.support.servers.fenced import Fenced
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

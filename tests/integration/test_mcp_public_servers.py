@@ -19,7 +19,7 @@ from mcp_types import CallToolResult
 from tests.support.mcp_peers import held_answers, node_packages
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file
 from tests.support.processes.verbs import command_line, environment
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

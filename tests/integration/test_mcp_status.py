@@ -11,7 +11,7 @@ from epochfence.mcp_proxy.authoring.drafts import FINISH
 from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, words
 from tests.support.processes.verbs import command_line, environment
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

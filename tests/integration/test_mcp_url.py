@@ -16,7 +16,7 @@ from mcp import Client
 from tests.support.mcp_peers.listening import GREETING, Listening, door_to, standing_alone
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.processes.verbs import run_verb
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -16,7 +16,8 @@ from tests.support.logs.load import Load
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.status import ANY_PORT, asked, get, ports, samples
 from tests.support.servers.cluster import Cluster, free_port_pair
-from tests.support.servers.corner import Corner, stays, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import stays, until
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ from epochfence.audit.stories import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.clients import connect
 from tests.support.logs import staged_incident as shop
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

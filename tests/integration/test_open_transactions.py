@@ -13,7 +13,8 @@ from tests.support.independent.codec import Codec
 from tests.support.logs import builders
 from tests.support.processes.status import ANY_PORT, ports, samples
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

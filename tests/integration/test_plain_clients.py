@@ -22,9 +22,10 @@ from tests.support.logs import builders
 from tests.support.logs.memory_archive import DECISIONS, MemoryArchive
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, environment, run_verb
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
 from tests.support.servers.fenced import fence
 from tests.support.servers.topic_changes import create_topic
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,8 @@ import pytest
 from epochfence.clients import connect
 from epochfence.errors import LogError
 from epochfence.settings import load_settings
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 
 def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_reads(cluster, prefix, tmp_path):

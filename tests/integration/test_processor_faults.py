@@ -21,7 +21,8 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import run_verb
 from tests.support.programs.leaving_processor import EARLY
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import NOTHING, Corner, stays, until
+from tests.support.servers.corner import NOTHING, Corner
+from tests.support.waiting import stays, until
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,8 @@ from tests.support.logs import builders
 from tests.support.logs.load import Load
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner, stays, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import stays, until
 
 pytestmark = pytest.mark.integration
 

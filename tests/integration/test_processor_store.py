@@ -7,7 +7,8 @@ import pytest
 
 from tests.support.logs.load import pouring
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -12,7 +12,8 @@ from tests.support.logs.load import Load, pouring
 from tests.support.processes.status import ANY_PORT, ports, samples
 from tests.support.processes.verbs import start_verb
 from tests.support.servers.cluster import Cluster, free_port_pair
-from tests.support.servers.corner import Corner, stays, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import stays, until
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,8 @@ from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, frame
 from tests.support.logs import builders
 from tests.support.logs.written_log import where
 from tests.support.processes.verbs import command_line, environment, run_verb
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

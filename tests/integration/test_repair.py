@@ -18,7 +18,8 @@ from tests.support.logs import builders
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import command_line, environment, run_verb
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

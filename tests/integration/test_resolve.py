@@ -11,8 +11,8 @@ from epochfence.clients.outcomes import CallOutcome, Compensated, Compensating, 
 from tests.support.contract.operator import escalated
 from tests.support.contract.planner import LONG_MS, planning
 from tests.support.processes.verbs import run_verb
-from tests.support.servers.corner import until
 from tests.support.servers.fenced import Fenced
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -61,8 +61,8 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.status import asked, ports
 from tests.support.servers import secure
 from tests.support.servers.cluster import Cluster, kafka_clients
-from tests.support.servers.corner import stays, until
 from tests.support.servers.secure import PREFIX, SecureBroker
+from tests.support.waiting import stays, until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 

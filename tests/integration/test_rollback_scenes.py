@@ -12,6 +12,7 @@ from epochfence.calls import UnknownConversationError
 from epochfence.settings import load_settings
 from tests.support.logs import file_log
 from tests.support.servers.fenced import fence as fence_on
+from tests.support.waiting import eventually
 
 
 class Shop:
@@ -91,12 +92,6 @@ def play(request, tmp_path):
     return on_a_broker if request.param == "broker" else on_a_file
 
 
-async def until(seen):
-    """`play` ends a scene that waits for too long."""
-    while not seen():
-        await asyncio.sleep(0.01)
-
-
 def reasons(report):
     return [left.reason for left in report.not_undone]
 
@@ -138,7 +133,7 @@ def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(p
                 await crashed[name].wait()
                 await shop.open(shop.tool(), connection=surviving, name=name)
             standing = {f"{name} {row}": 1 for name in names.keys() - durable for row in "ab"}
-            await until(lambda: shop.changed == standing)
+            await eventually(lambda: shop.changed == standing)
             assert left[f"agent-{45 + first}"] >= 0, "a rollback has more requests than this test tries"
             assert all(names[name] < 4 for name in names.keys() - durable)
             for name in durable:
@@ -160,9 +155,9 @@ def test_a_rollback_catches_a_call_in_flight_whose_effect_lands_afterwards(play)
         await shop.book(fence, add, "a")
         shop.may_land.clear()
         flying = asyncio.create_task(shop.book(fence, add, "b"))
-        await until(lambda: shop.started == 2)
+        await eventually(lambda: shop.started == 2)
         rollback = asyncio.create_task(other.rollback("trip"))
-        await until(lambda: shop.undone == ["b"])
+        await eventually(lambda: shop.undone == ["b"])
         shop.may_land.set()
         assert (len((await rollback).undone), shop.changed, shop.undone[-1]) == (2, {}, "a")
         with pytest.raises(NotDone):
@@ -189,7 +184,7 @@ def test_while_an_undo_fails_a_person_is_told_and_the_earlier_calls_wait(play, m
         await shop.book(fence, add, "abc")
         shop.is_down_for = {"b"}
         rollback = asyncio.create_task(fence.rollback("trip"))
-        await until(lambda: bool(shop.told))
+        await eventually(lambda: bool(shop.told))
         assert shop.changed == {"a": 1, "b": 1}
         shop.is_down_for = set()
         assert (len((await rollback).undone), shop.undone, shop.changed) == (3, list("cba"), {})
@@ -205,7 +200,7 @@ def test_a_rollback_lists_what_it_cannot_undo_and_undoes_the_rest(play):
         await shop.book(fence, add, "b", "other", amount=10)
         assert reasons(await fence.rollback("trip")) == ["a later call has changed the resource", "no undo"]
         assert shop.changed == {"m": 1, "b": 11}
-        await until(lambda: bool(shop.told))
+        await eventually(lambda: bool(shop.told))
         with pytest.raises(UnknownConversationError, match="Nothing was undone"):
             await fence.rollback("tirp")
 

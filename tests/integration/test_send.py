@@ -20,6 +20,7 @@ from tests.support.processes.verbs import command_line, environment, run_verb, s
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.topic_changes import create_topic
 from tests.support.servers.topic_reading import read_topic
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -253,10 +254,3 @@ def test_a_long_input_is_sent_whole_in_bounded_memory(cluster: Cluster, topics: 
     assert sent.stdout.decode() == f"acknowledged {count:,} events: {count:,} tool-calls\n"
     # 84 MB of arguments against a queue of 64 MiB: `send` had to wait for room.
     assert len(tool_calls(cluster, topics)) == count
-
-
-def until(seen: Callable[[], bool], timeout_s: float = 60.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not seen():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)

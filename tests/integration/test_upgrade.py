@@ -18,7 +18,8 @@ from tests.support.processes.verbs import ROOT, environment, run_verb
 from tests.support.releases import earlier_version
 from tests.support.releases.earlier_version import EarlierProcessor, environment_of
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 

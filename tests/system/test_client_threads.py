@@ -11,7 +11,7 @@ from epochfence import Fence, fenced
 from epochfence.clients import function_runner
 from epochfence.system.threads import in_thread
 from epochfence.testing import MemoryCluster
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 WITHOUT_THREADS = """
 import asyncio, threading

@@ -17,10 +17,11 @@ import pytest
 from epochfence.audit.archive import FileArchive, read_inputs
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.function_runner import ToolRun
-from tests.support.logs.file_log import address, end_processors, proof_of, run, until
+from tests.support.logs.file_log import address, end_processors, proof_of, run
 from tests.support.processes.client_kills import kill_clients
 from tests.support.processes.lives import Lives
 from tests.support.programs.doomed_processor import MODULES
+from tests.support.waiting import until
 
 EVERY = int(os.environ.get("EPOCHFENCE_KILL_EVERY", "30"))
 """Of so many lines one is tried; 1 tries each of them, which takes minutes."""

@@ -27,7 +27,8 @@ from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.log.file.starting import READY, processor_at, start_processor
 from epochfence.log.topics import load_topic_specs
 from epochfence.settings import Settings, load_settings
-from tests.support.logs.file_log import address, end_processors, processors_of, proof_of, run, until
+from tests.support.logs.file_log import address, end_processors, processors_of, proof_of, run
+from tests.support.waiting import until
 
 
 async def nothing(run: ToolRun) -> bytes:

@@ -14,8 +14,9 @@ from epochfence.clients import Committed, FileJournal, blocking
 from epochfence.clients.journal.file import JournalError
 from epochfence.errors import LogError
 from epochfence.log.file.starting import processor_at
-from tests.support.logs.file_log import end_processors, proof_of, until
+from tests.support.logs.file_log import end_processors, proof_of
 from tests.support.processes.verbs import environment, start_verb
+from tests.support.waiting import until
 
 SIDE_FILES = [("-wal",), ("-shm",), ("-wal", "-shm")]
 

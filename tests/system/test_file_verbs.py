@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from epochfence.log.file.database import PARTITIONS
-from tests.support.logs.file_log import address, end_processors, until
+from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.verbs import command_line, environment, run_verb, start_verb
+from tests.support.waiting import until
 
 CALL = '{"type":"tool_call","call_id":"7","tool":"reserve","timeout_ms":1000,"orphans":"REPORT"}\n'
 LATE = '{"type":"timeout","call_id":"7","epoch":1}\n'

@@ -12,8 +12,9 @@ from contextlib import contextmanager, suppress
 import httpx
 import pytest
 
-from tests.support.logs.file_log import address, end_processors, until
+from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.verbs import ROOT, environment, run_verb
+from tests.support.waiting import until
 
 WAREHOUSE = """
 import hashlib, pathlib

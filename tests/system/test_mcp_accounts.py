@@ -16,7 +16,7 @@ from tests.support.mcp_peers import mcp_server
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import Provider
 from tests.support.processes.verbs import command_line, environment
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 TOOLS = """
 env = { SEATS = "~/${SHOP_TOKEN}" }

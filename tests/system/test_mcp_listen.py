@@ -21,7 +21,7 @@ from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to, mes
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import served
 from tests.support.processes.verbs import environment
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 TOOLS = '[tools.book]\nundo = "free_seat"\nundo_arguments = { seat = "$.arguments.seat" }\n'
 

@@ -17,7 +17,7 @@ from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers import mcp_server
 from tests.support.mcp_peers.mcp_client import Client, log_in_file
 from tests.support.processes.verbs import command_line, environment
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 
 class User:

@@ -18,7 +18,7 @@ from epochfence.mcp_proxy.transport.listen_users import Users
 from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import Provider, Seats, protected_seats, served
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 TOOLS = """
 [tools.book]

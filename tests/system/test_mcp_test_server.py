@@ -4,7 +4,7 @@ import sys
 
 from tests.support.mcp_peers import mcp_server
 from tests.support.mcp_peers.mcp_client import Client
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 
 def test_concurrent_bookings_get_a_reference_each(tmp_path):

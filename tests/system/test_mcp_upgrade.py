@@ -10,7 +10,7 @@ from epochfence.clients import connect
 from epochfence.settings import load_settings
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.releases.earlier_version import VERSION_0_2_0, unpack_commit
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 BY_RESULT = 'undo = "cancel_booking"\nundo_arguments = { reference = "$.result.structuredContent.reference" }\n'
 TOOLS = f"""

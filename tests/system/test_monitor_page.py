@@ -6,8 +6,9 @@ from contextlib import nullcontext, suppress
 import httpx
 import pytest
 
-from tests.support.logs.file_log import end_processors, processors_of, until
+from tests.support.logs.file_log import end_processors, processors_of
 from tests.support.processes.hung_agent import close_hung_agent, frozen, recover
+from tests.support.waiting import until
 from tests.system.test_hosts_page import Host, programs_of
 
 WORKER = """

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.logs.file_log import address, end_processors, proof_of, until
+from tests.support.logs.file_log import address, end_processors, proof_of
 from tests.support.releases.earlier_version import VERSION_0_2_0, VERSION_0_3_0, unpack_commit
 from tests.support.releases.replicas import (
     Fleet,
@@ -10,6 +10,7 @@ from tests.support.releases.replicas import (
     check_a_step_is_shared,
     check_late_effect_is_removed,
 )
+from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module")

@@ -21,10 +21,11 @@ from epochfence.clients.call_ids import for_step
 from epochfence.console.access import TOKEN_VARIABLE, AccessRules
 from epochfence.errors import UsageError
 from tests.support.logs import staged_incident as shop
-from tests.support.logs.file_log import address, end_processors, run, until
+from tests.support.logs.file_log import address, end_processors, run
 from tests.support.processes.browser import show, tab, without_policy
 from tests.support.processes.pages import Parsed
 from tests.support.processes.verbs import ROOT, command_line, environment, run_verb, start_verb
+from tests.support.waiting import until
 
 
 def over(folder, scene, *arguments):

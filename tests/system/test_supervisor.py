@@ -4,14 +4,14 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from epochfence.engine.process import supervisor
+from tests.support.waiting import until
 
 PARENT = """
 import sys
@@ -37,13 +37,6 @@ while not Path("may-leave").exists():
 Path(slot + ".drained").touch()
 """
 SLOTS = ("a", "b")
-
-
-def until(seen: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not seen():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 class Family:

@@ -12,7 +12,7 @@ from tests.support.chaos.newer_sender import NewerToolCall
 from tests.support.chaos.preloaded import compiled
 from tests.support.chaos.proxy import END_TXN, Fault, Trap
 from tests.support.chaos.stage import Stage, strike_now
-from tests.support.servers.corner import stays, until
+from tests.support.waiting import stays, until
 
 TOO_FEW_S = 10.0
 SLOW_MS = 10

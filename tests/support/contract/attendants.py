@@ -1,13 +1,11 @@
 """What scenarios of gateways and compensators share: each has a runner and tools of its own, for they share topics."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from epochfence.clients.call_ids import mint
 from epochfence.clients.dispatch_loop import DispatchLoop
-
-WAIT_S = 60.0
 
 
 def own(name: str) -> str:
@@ -25,10 +23,3 @@ async def until_it_crashes(attendant: DispatchLoop) -> AsyncIterator[None]:
         task.cancel()
         await asyncio.wait([task])
     assert task.cancelled(), task.exception()
-
-
-async def until(seen: Callable[[], bool]) -> None:
-    """Wait for a condition."""
-    async with asyncio.timeout(WAIT_S):
-        while not seen():
-            await asyncio.sleep(0.01)

@@ -14,8 +14,9 @@ from epochfence.clients.round_trip import new_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Outcome, Reason, Verdict
-from tests.support.contract.attendants import own, until, until_it_crashes
+from tests.support.contract.attendants import own, until_it_crashes
 from tests.support.contract.planner import LONG_MS, SHORT_MS, Scenario, decisions_of, planning
+from tests.support.waiting import eventually
 
 
 class Undo:
@@ -145,7 +146,7 @@ async def a_key_that_is_done_is_not_run_again_and_keeps_its_execution(connection
     undo = Undo(gate)
     async with planning(connection) as planner, compensator(connection, tool, undo):
         permit = await fenced(planner, tool)
-        await until(lambda: len(undo.runs) == 1)
+        await eventually(lambda: len(undo.runs) == 1)
         await end_epoch(connection, permit, 2)
         await decisions_of(connection, permit.call_id, lambda found: found[-1].live_epoch == 3)
         gate.set()
@@ -165,13 +166,13 @@ async def of_one_call_one_compensation_runs_at_a_time(connection: Connection) ->
     undo = Undo(gate)
     async with planning(connection) as planner, compensator(connection, tool, undo):
         permit = await fenced(planner, tool)
-        await until(lambda: len(undo.runs) == 1)
+        await eventually(lambda: len(undo.runs) == 1)
         for epoch in (2, 3, 4):
             await end_epoch(connection, permit, epoch)
         await decisions_of(connection, permit.call_id, lambda found: found[-1].live_epoch == 5)
         # A call that is fenced later is begun, so the compensator has read of the others.
         await fenced(planner, tool)
-        await until(lambda: len(undo.runs) == 2)
+        await eventually(lambda: len(undo.runs) == 2)
         assert [run.token.epoch for run in undo.runs] == [2, 2]
         gate.set()
         assert await planner.settled(permit.call_id, LONG_MS) == Compensated(permit.call_id, permit.incarnation, 5)
@@ -189,7 +190,7 @@ async def what_is_fenced_while_it_waits_for_its_turn_is_not_started(connection: 
 
     async with planning(connection) as planner, compensator(connection, tool, fails_at_first) as undoes:
         permit = await fenced(planner, tool)
-        await until(lambda: tokens == [2])
+        await eventually(lambda: tokens == [2])
         for epoch in (2, 3, 4):
             await end_epoch(connection, permit, epoch)
         await decisions_of(connection, permit.call_id, lambda found: found[-1].live_epoch == 5)
@@ -221,7 +222,7 @@ async def a_try_that_was_not_ended_is_made_again_in_the_next_life(connection: Co
     async with planning(connection) as planner:
         permit = await fenced(planner, tool)
         async with until_it_crashes(compensator(connection, tool, forever, journal=journal)):
-            await until(lambda: len(forever.runs) == 1)
+            await eventually(lambda: len(forever.runs) == 1)
         async with compensator(connection, tool, undo, journal=journal):
             settled = await planner.settled(permit.call_id, LONG_MS)
             assert settled == Compensated(permit.call_id, permit.incarnation, 2)
@@ -268,7 +269,7 @@ async def what_a_tool_did_that_its_planner_ended_is_undone(connection: Connectio
     tool, undo, effects = own("reserve"), Undo(), []
 
     async def endless(run: ToolRun) -> None:
-        await until(lambda: len(undo.runs) == 1)
+        await eventually(lambda: len(undo.runs) == 1)
         effects.append(run.idempotency_key)
         await asyncio.Event().wait()
 
@@ -276,7 +277,7 @@ async def what_a_tool_did_that_its_planner_ended_is_undone(connection: Connectio
         planner = Planner(connection, "agent", answer_timeout_ms=LONG_MS)
         outcome = await planner.run(endless, tool=tool, timeout_ms=SHORT_MS)
         assert isinstance(outcome, Compensating)
-        await until(lambda: bool(effects))
+        await eventually(lambda: bool(effects))
         await planner.close(grace_ms=0)
     assert [run.call_idempotency_key for run in undo.runs] == effects * 2
 

@@ -16,8 +16,9 @@ from epochfence.clients.planner import Planner, Terms
 from epochfence.errors import UsageError
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Outcome, Policy, Reason, Verdict
-from tests.support.contract.attendants import own, until, until_it_crashes
+from tests.support.contract.attendants import own, until_it_crashes
 from tests.support.contract.planner import LONG_MS, Scenario, decisions_of, planning
+from tests.support.waiting import eventually
 
 
 class Tool:
@@ -118,7 +119,7 @@ async def a_late_answer_is_sent_and_on_record(connection: Connection) -> None:
     tool = Tool(gate)
     async with planning(connection) as planner, gateway(connection, runner, tool):
         permit = await opened(planner, runner)
-        await until(lambda: len(tool.runs) == 1)
+        await eventually(lambda: len(tool.runs) == 1)
         await planner.timeout(permit)
         gate.set()
         assert await results_of(connection, permit, 1) == [
@@ -140,7 +141,7 @@ async def a_replay_runs_under_the_next_token_though_the_first_still_runs(connect
         at_work = gateway(connection, runner, slow_once)
         async with until_it_crashes(at_work):
             permit = await opened(planner, runner, idempotency_key=mint(), terms=Terms(policy=Policy.REPLAY))
-            await until(lambda: len(runs) == 1)
+            await eventually(lambda: len(runs) == 1)
             await planner.timeout(permit)
             outcome = await planner.wait(permit)
         assert isinstance(outcome, Committed)
@@ -188,7 +189,7 @@ async def what_is_fenced_while_it_waits_for_its_turn_is_not_started(connection: 
     tool = Tool(gate)
     async with planning(connection) as planner, gateway(connection, runner, tool, concurrency=1) as at_work:
         first = await opened(planner, runner)
-        await until(lambda: len(tool.runs) == 1)
+        await eventually(lambda: len(tool.runs) == 1)
         fenced, last = await opened(planner, runner), await opened(planner, runner)
         await planner.timeout(fenced)
         await at_work.until_current()
@@ -242,7 +243,7 @@ async def a_start_that_was_never_answered_is_unknown_and_not_run_again(connectio
     async with planning(connection) as planner:
         permit = await opened(planner, runner)
         async with until_it_crashes(gateway(connection, runner, forever, journal=journal)):
-            await until(lambda: len(forever.runs) == 1)
+            await eventually(lambda: len(forever.runs) == 1)
         async with gateway(connection, runner, tool, journal=journal):
             assert isinstance(await planner.wait(permit), Compensating)
             assert await results_of(connection, permit, 1) == [
@@ -258,7 +259,7 @@ async def a_start_that_was_fenced_before_its_crash_is_unknown_too(connection: Co
     async with planning(connection) as planner:
         permit = await opened(planner, runner)
         async with until_it_crashes(gateway(connection, runner, forever, journal=journal)):
-            await until(lambda: len(forever.runs) == 1)
+            await eventually(lambda: len(forever.runs) == 1)
             await planner.timeout(permit)
         async with gateway(connection, runner, tool, journal=journal):
             assert await results_of(connection, permit, 1) == [
@@ -273,7 +274,7 @@ async def an_idempotent_tool_is_run_again_under_the_same_token(connection: Conne
     async with planning(connection) as planner:
         permit = await opened(planner, runner)
         async with until_it_crashes(gateway(connection, runner, forever, journal=journal)):
-            await until(lambda: len(forever.runs) == 1)
+            await eventually(lambda: len(forever.runs) == 1)
         async with gateway(connection, runner, tool, journal=journal, idempotent=["reserve"]):
             assert isinstance(await planner.wait(permit), Committed)
         (run,) = tool.runs
@@ -287,9 +288,9 @@ async def an_idempotent_tool_that_is_fenced_before_it_runs_again_is_unknown(conn
     async with planning(connection) as planner:
         permits = [await opened(planner, runner) for _ in range(2)]
         async with until_it_crashes(gateway(connection, runner, forever, journal=journal)):
-            await until(lambda: len(forever.runs) == 2)
+            await eventually(lambda: len(forever.runs) == 2)
         async with gateway(connection, runner, tool, journal=journal, idempotent=["reserve"], concurrency=1):
-            await until(lambda: len(tool.runs) == 1)
+            await eventually(lambda: len(tool.runs) == 1)
             (waits,) = [permit for permit in permits if permit.call_id != tool.runs[0].call_id]
             await planner.timeout(waits)
             assert await results_of(connection, waits, 1) == [
@@ -306,7 +307,7 @@ async def a_stop_waits_for_what_runs_and_starts_nothing(connection: Connection) 
         at_work = gateway(connection, runner, tool, journal=journal)
         life = asyncio.ensure_future(at_work.run())
         running = await opened(planner, runner)
-        await until(lambda: len(tool.runs) == 1)
+        await eventually(lambda: len(tool.runs) == 1)
         at_work.stop()
         waits = await opened(planner, runner)
         gate.set()
@@ -325,7 +326,7 @@ async def what_runs_longer_than_the_grace_is_left_to_the_next_life(connection: C
         at_work = gateway(connection, runner, forever, journal=journal)
         life = asyncio.ensure_future(at_work.run())
         permit = await opened(planner, runner)
-        await until(lambda: len(forever.runs) == 1)
+        await eventually(lambda: len(forever.runs) == 1)
         at_work.stop(grace_ms=100)
         await life
         async with gateway(connection, runner, tool, journal=journal):
@@ -342,15 +343,15 @@ async def the_next_life_reads_on_from_what_is_still_open(connection: Connection)
         permit = await opened(planner, runner)
         mine = journal.starts(connection.decisions_topic_id, runner, runner)
         async with gateway(connection, runner, tool, journal=journal):
-            await until(lambda: len(tool.runs) == 1)
-            await until(lambda: bool(mine.positions()))
+            await eventually(lambda: len(tool.runs) == 1)
+            await eventually(lambda: bool(mine.positions()))
             held = mine.positions()
             gate.set()
             assert isinstance(await planner.wait(permit), Committed)
             decisions = await decisions_of(connection, permit.call_id, lambda found: True)
             partition = decisions[0].input.partition
             # Its own reader may be behind the planner's: what it has not read it has not settled.
-            await until(lambda: mine.positions()[partition] > held.get(partition, 0))
+            await eventually(lambda: mine.positions()[partition] > held.get(partition, 0))
         assert journal.starts(connection.decisions_topic_id, runner, runner).unsettled() == []
         moved = {number: offset for number, offset in mine.positions().items() if offset != held.get(number, 0)}
         assert moved

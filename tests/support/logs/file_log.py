@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +11,7 @@ from epochfence.audit.archive import FileArchive
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import Proof
 from epochfence.log.file.paths import address_of
+from tests.support.waiting import until
 
 PATIENCE_S = 60.0
 
@@ -24,14 +24,6 @@ def address(folder: Path) -> str:
 def proof_of(path: Path) -> Proof:
     """What the audit says of the file."""
     return prove(FileArchive(path), at_rest=False)
-
-
-def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for something that comes by itself."""
-    end = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end, f"{what} did not come about"
-        time.sleep(0.02)
 
 
 def processors_of(path: Path) -> list[int]:

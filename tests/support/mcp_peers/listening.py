@@ -12,7 +12,7 @@ import httpx
 
 from tests.support.mcp_peers.mcp_client import Fence
 from tests.support.processes.verbs import command_line, environment
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 GREETING = {
     "jsonrpc": "2.0",

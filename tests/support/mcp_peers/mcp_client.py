@@ -14,8 +14,8 @@ from typing import Any
 from epochfence.mcp_proxy.state_directory import DaemonFiles, place_of
 from tests.support.mcp_peers import mcp_server
 from tests.support.processes.verbs import command_line, environment
-from tests.support.servers.corner import until
 from tests.support.servers.fenced import Fenced
+from tests.support.waiting import until
 
 ANSWER_S = 60.0
 

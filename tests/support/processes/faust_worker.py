@@ -7,7 +7,8 @@ from pathlib import Path
 from types import TracebackType
 
 from tests.support.processes.verbs import environment
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
 _STOP_TIMEOUT_S = 30.0

@@ -5,8 +5,8 @@ from itertools import groupby
 
 from tests.support.logs.written_log import where
 from tests.support.processes.verbs import run_verb
-from tests.support.servers.corner import until
 from tests.support.servers.topic_reading import read_topic
+from tests.support.waiting import until
 
 
 def send_and_wait(cluster, prefix, events):

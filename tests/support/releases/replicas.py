@@ -6,9 +6,9 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 
-from tests.support.logs.file_log import until
 from tests.support.processes.verbs import environment
 from tests.support.releases.earlier_version import environment_of
+from tests.support.waiting import until
 
 AGENT = """
 import inspect, sqlite3, sys, threading, time

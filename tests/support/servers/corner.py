@@ -2,7 +2,7 @@
 
 import signal
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
@@ -31,6 +31,7 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.programs.held_processor import HeldProcessor, OtherProcessor
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.topic_changes import delete_topic, set_topic
+from tests.support.waiting import until
 
 _DECODER = OutputDecoder(NoLookup())
 _OUTPUTS = ("decisions", "epoch-table")
@@ -358,19 +359,3 @@ class Corner:
             assert report.counts["inputs"] == load.total, "the checker has not seen what was sent"
             assert report.counts["decisions"] == load.total
         return report
-
-
-def stays(so: Callable[[], bool], what: str, for_s: float = 3.0) -> None:
-    """Watch that something does not happen. It cannot fail by chance, but may miss what happens later."""
-    end = time.monotonic() + for_s
-    while time.monotonic() < end:
-        assert so(), what
-        time.sleep(0.02)
-
-
-def until(seen: Callable[[], bool], what: str, timeout_s: float = 60.0) -> None:
-    """Wait for a condition. Fails with `what` when it does not come."""
-    deadline = time.monotonic() + timeout_s
-    while not seen():
-        assert time.monotonic() < deadline, f"not within {timeout_s:.0f} s: {what}"
-        time.sleep(0.02)

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from kafka.admin import KafkaAdminClient
 from kafka.protocol.admin import AlterClientQuotasRequest, DescribeClientQuotasRequest
 
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 
 @contextmanager

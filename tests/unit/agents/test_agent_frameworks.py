@@ -2,7 +2,7 @@
 log that holds. The frameworks are the real ones; the model is scripted, and the time virtual."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import patch
@@ -15,6 +15,7 @@ from epochfence.clients import MemoryJournal
 from epochfence.testing import MemoryCluster, run
 from tests.support.frameworks import FRAMEWORKS, conversation_on
 from tests.support.frameworks.conversation import Retries, Seats
+from tests.support.waiting import eventually
 
 
 class Agent:
@@ -42,12 +43,6 @@ class Agent:
 @pytest.fixture(params=FRAMEWORKS)
 def agent(request: pytest.FixtureRequest) -> Agent:
     return Agent(request.param)
-
-
-async def until(seen: Callable[[], object]) -> None:
-    async with asyncio.timeout(3_600):
-        while not seen():
-            await asyncio.sleep(0.01)
 
 
 def booked(call_id: str = "call_0", seat: int = 12, **more: Any) -> list[tuple[str, dict[str, Any]]]:
@@ -257,9 +252,9 @@ def test_cancelled_and_resumed(agent: Agent, when: str) -> None:
         async with agent.process() as fence:
             turn = asyncio.create_task(agent.conversation.turn(fence, booked(wait=3), "done"))
             if when == "while it opens":
-                await until(agent.cluster.decisions)
+                await eventually(agent.cluster.decisions)
             if when == "while it runs":
-                await until(lambda: agent.seats.starts)
+                await eventually(lambda: agent.seats.starts)
             turn.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await turn
@@ -277,7 +272,7 @@ def test_the_processor_is_away_for_fifteen_seconds(agent: Agent) -> None:
     async def scene() -> None:
         async with agent.process() as fence:
             turn = asyncio.create_task(agent.conversation.turn(fence, booked(wait=3), "done"))
-            await until(lambda: agent.seats.starts)
+            await eventually(lambda: agent.seats.starts)
             agent.cluster.stop_processor()
             await asyncio.sleep(15)
             agent.cluster.start_processor()
@@ -319,7 +314,7 @@ def test_two_replicas_resume_one_conversation(agent: Agent) -> None:
             pytest.skip("this framework does not resume runs")
         async with agent.process() as fence:
             turn = asyncio.create_task(agent.conversation.turn(fence, booked(wait=3), "done"))
-            await until(lambda: agent.seats.starts)
+            await eventually(lambda: agent.seats.starts)
             turn.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await turn

@@ -19,6 +19,7 @@ from epochfence.agents.decorator import ErrorAnswer, tool_of
 from epochfence.clients import Escalated, MemoryJournal
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.testing import MemoryCluster, run
+from tests.support.waiting import eventually
 
 HERE = CallIdentity("trip-7", "3", "call_0")
 
@@ -79,12 +80,6 @@ class Hotel:
 
     def decided(self) -> list[str]:
         return [f"{each.decision.event} {each.decision.verdict}" for each in self.cluster.decisions()]
-
-
-async def until(seen: Callable[[], object]) -> None:
-    async with asyncio.timeout(3_600):
-        while not seen():
-            await asyncio.sleep(0.01)
 
 
 # ---- 1. which call it is ---------------------------------------------------------------------------------------------
@@ -317,7 +312,7 @@ def test_a_call_that_two_wait_for_is_undone_when_both_are_cancelled(cancelled: t
         tool.key = lambda args: args["room"]
         async with hotel.fence() as fence:
             asked = [asyncio.create_task(ask(fence, who)) for who in range(2)]
-            await until(lambda: hotel.starts)
+            await eventually(lambda: hotel.starts)
             for who in cancelled:
                 asked[who].cancel()
                 await asyncio.sleep(0.5)
@@ -669,7 +664,7 @@ def test_a_slow_tool_is_undone_until_it_has_answered_and_only_then_may_the_model
                     with pytest.raises(NotDone) as raised:
                         await hotel.book(12, wait=20)
                     told.append(str(raised.value))
-                    await until(lambda: len(hotel.undone) >= 2)
+                    await eventually(lambda: len(hotel.undone) >= 2)
                     await asyncio.sleep(1)
         assert "is being undone" in told[0]
         assert "has been undone" in told[1]
@@ -709,7 +704,7 @@ def test_a_processor_that_is_away_for_fifteen_seconds_costs_nothing() -> None:
                 with fence.step("trip-7", step=step, tool_call_id="call_0"):
                     asked = asyncio.create_task(hotel.book(step, wait=wait))
                     if wait:
-                        await until(lambda step=step: step in hotel.starts)
+                        await eventually(lambda step=step: step in hotel.starts)
                     hotel.cluster.stop_processor()
                     await asyncio.sleep(15)
                     hotel.cluster.start_processor()
@@ -785,12 +780,12 @@ def test_the_next_start_undoes_what_a_process_left_that_died() -> None:
         hotel = Hotel()
         async with hotel.cluster.connect() as connection:
             dies = asyncio.create_task(_book_and_die(hotel, connection))
-            await until(lambda: hotel.starts)
+            await eventually(lambda: hotel.starts)
             dies.cancel()
         await asyncio.sleep(600)  # the watchdog has ended the call
         assert len(hotel.held) == 1
         async with hotel.fence(hotel.book):
-            await until(lambda: not hotel.held)
+            await eventually(lambda: not hotel.held)
         assert hotel.undone[0].args["room"] == 12
 
     run(scene())

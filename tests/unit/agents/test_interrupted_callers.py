@@ -9,7 +9,7 @@ import pytest
 
 from epochfence.agents import Fence, fenced
 from epochfence.testing import MemoryCluster
-from tests.support.logs.file_log import until
+from tests.support.waiting import until
 
 
 class SoftTimeLimitError(Exception):

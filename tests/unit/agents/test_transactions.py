@@ -16,8 +16,8 @@ from epochfence.agents import Fence, NotDone, carry, fenced, this_call
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
-from tests.support.logs.file_log import until
 from tests.support.logs.shop import scene
+from tests.support.waiting import until
 
 
 def booking(shop, **options):

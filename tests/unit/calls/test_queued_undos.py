@@ -15,17 +15,12 @@ from epochfence.system import bulkhead
 from epochfence.system.thread_pool import ThreadPool
 from tests.support.logs.shop import scene
 from tests.support.replicas.on_call import escalate
+from tests.support.waiting import eventually
 
 
 @pytest.fixture(autouse=True)
 def one_slot(monkeypatch):
     monkeypatch.setattr(compensation, "_UNDOS_OF_A_TOOL", 1)
-
-
-async def until(condition):
-    async with asyncio.timeout(5_000):
-        while not condition():
-            await asyncio.sleep(1)
 
 
 @pytest.mark.parametrize("waits_for", ["slot", "lookup"])
@@ -52,7 +47,7 @@ async def test_an_undo_does_not_begin_after_an_operator_has_closed_its_call(shop
 
     fence = await shop.open(charge)
     await shop.ask(fence, charge, 1)
-    await until(shop.for_a_person)
+    await eventually(shop.for_a_person, timeout_s=5_000, poll_s=1)
     (call_id,) = shop.for_a_person()
     is_stalled = waits_for == "lookup"
     if waits_for == "slot":
@@ -87,7 +82,7 @@ async def test_a_running_undo_keeps_its_resource_after_an_operator_has_closed_it
 
     fence = await shop.open(write)
     await shop.ask(fence, write, "lost")
-    await until(lambda: undoing)
+    await eventually(lambda: undoing, timeout_s=5_000, poll_s=1)
     async with shop.cluster.connect() as connection:
         await escalate(shop.cluster, connection, undoing[0])
         assert [decision async for decision in resolve(Operator(connection, "on call"), undoing[0])]

@@ -14,9 +14,9 @@ from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.vocabulary import Orphans
 from epochfence.stories import State, state_of_record
 from epochfence.testing import MemoryCluster, run
-from tests.support.contract.attendants import until
 from tests.support.contract.compensator import compensator
 from tests.support.contract.planner import LONG_MS
+from tests.support.waiting import eventually
 
 
 @asynccontextmanager
@@ -49,7 +49,7 @@ def test_the_function_gets_tool_conversation_cause_and_command_once(caplog):
         async with shop() as (_, connection, planner), compensator(connection, "charge", refused, on_attention=tell):
             permit = await give_up(planner)
             await give_up(planner, "8", "of another agent")
-            await until(lambda: told)
+            await eventually(lambda: told)
             await planner.complete(permit, b"late")
             await asyncio.sleep(600)
 
@@ -69,7 +69,7 @@ def test_a_tool_without_an_undo_is_not_logged_as_a_failing_undo(caplog):
     async def scene():
         async with shop() as (cluster, connection, planner), compensator(connection, "charge", has_none):
             await give_up(planner, max_epochs=8)
-            await until(lambda: cluster.records()[0].live_epoch > 4)
+            await eventually(lambda: cluster.records()[0].live_epoch > 4)
 
     run(scene())
     assert "keeps failing" not in caplog.text
@@ -82,7 +82,7 @@ def test_an_undo_that_keeps_failing_is_logged_once_although_a_late_answer_has_re
             compensator(connection, "charge", refused, retry_first_ms=500),
         ):
             permit = await give_up(planner, max_epochs=8, orphans=Orphans.COMPENSATE)
-            await until(lambda: cluster.records()[0].live_epoch == 4)
+            await eventually(lambda: cluster.records()[0].live_epoch == 4)
             await planner.complete(permit, b"late")
             await asyncio.sleep(600)
 
@@ -105,7 +105,7 @@ def test_a_call_is_told_after_a_restart_until_the_function_has_returned():
             async with compensator(connection, "charge", refused, journal=journal, on_attention=away):
                 await give_up(planner, "7")
                 await give_up(planner, "8")
-                await until(lambda: tries.count("7") >= 3 and tries.count("8") >= 3)
+                await eventually(lambda: tries.count("7") >= 3 and tries.count("8") >= 3)
             async for _ in Operator(connection, "ada").done("8"):
                 pass
             for _ in range(2):

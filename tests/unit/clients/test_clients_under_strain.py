@@ -34,13 +34,9 @@ from epochfence.errors import FencedError, UsageError
 from epochfence.protocol.events import Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Orphans, Outcome, Policy, Reason, Verdict
 from epochfence.testing import MemoryCluster, MemoryConnection, run
+from tests.support.waiting import eventually
 
 LONG_MS = 60_000
-
-
-async def until(seen: Any) -> None:
-    while not seen():
-        await asyncio.sleep(0.01)
 
 
 # ---- another process with our name -------------------------------------------------------------------------------
@@ -60,7 +56,7 @@ def test_a_result_reaches_the_log_though_another_gateway_has_the_same_name() -> 
             old_life = asyncio.ensure_future(old.run())
             terms = Terms(orphans=Orphans.COMPENSATE)
             asked = asyncio.ensure_future(planner.call("slow", call_id="7", timeout_ms=LONG_MS, terms=terms))
-            await until(started.is_set)
+            await eventually(started.is_set)
             async with ToolGateway(connection, {"slow": slow}, journal=journal):
                 assert isinstance(await asked, Compensating)
                 go_on.set()
@@ -218,7 +214,7 @@ def test_a_late_answer_that_is_too_large_ends_no_other_epoch() -> None:
             asked = asyncio.ensure_future(
                 planner.run(slow_and_verbose_once, call_id="7", idempotency_key="k", timeout_ms=1_000, terms=terms)
             )
-            await until(lambda: any(f.decision.reason is Reason.OVERSIZED for f in cluster.decisions("7")))
+            await eventually(lambda: any(f.decision.reason is Reason.OVERSIZED for f in cluster.decisions("7")))
             await asyncio.sleep(0.1)
             go_on.set()
             outcome = await asked

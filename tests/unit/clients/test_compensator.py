@@ -15,9 +15,10 @@ from epochfence.clients.planner import Planner, Terms
 from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
 from epochfence.testing import MemoryCluster, run
-from tests.support.contract.attendants import until, until_it_crashes
+from tests.support.contract.attendants import until_it_crashes
 from tests.support.contract.compensator import SCENARIOS, Undo, compensator, end_epoch, fenced
 from tests.support.contract.planner import LONG_MS, Scenario
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
@@ -44,7 +45,7 @@ def test_each_try_waits_twice_as_long_as_the_one_before_up_to_a_bound() -> None:
             async with undo:
                 permit = await planner.open("reserve", timeout_ms=LONG_MS, terms=Terms(max_epochs=7))
                 await planner.cancel(permit.call_id)
-                await until(lambda: len(at_s) == 6)
+                await eventually(lambda: len(at_s) == 6)
         waits = [round(after - before, 1) for before, after in pairwise(at_s)]
         assert waits == [0.5, 1.0, 2.0, 3.0, 3.0]
         assert cluster.prove().holds
@@ -111,7 +112,7 @@ def test_a_key_whose_ok_was_not_sent_before_a_crash_is_not_run_again() -> None:
             first = compensator(connection, "reserve", undo_and_lose_the_cluster, journal=journal)
             async with until_it_crashes(first):
                 mine = journal.done_keys(connection.decisions_topic_id, "compensator")
-                await until(lambda: bool(undo.runs) and mine.done([undo.runs[0].idempotency_key]) != [None])
+                await eventually(lambda: bool(undo.runs) and mine.done([undo.runs[0].idempotency_key]) != [None])
             cluster.reconnect()
             async with compensator(connection, "reserve", undo, journal=journal):
                 settled = await planner.settled(permit.call_id, LONG_MS)
@@ -133,7 +134,7 @@ def test_two_compensators_that_share_a_journal_answer_under_one_execution() -> N
                 compensator(connection, "reserve", undo, journal=journal, name="two"),
             ):
                 permit = await fenced(planner, "reserve")
-                await until(lambda: len(undo.runs) == 2)
+                await eventually(lambda: len(undo.runs) == 2)
                 gate.set()
                 await planner.settled(permit.call_id, LONG_MS)
                 await asyncio.sleep(1)
@@ -174,7 +175,7 @@ def test_an_escalated_call_that_nobody_has_answered_is_still_compensated() -> No
             await asyncio.sleep(1)
             async with compensator(connection, "reserve", undo):
                 settled = await planner.settled(permit.call_id, LONG_MS)
-                await until(lambda: len(cluster.decisions(permit.call_id)) == 5)
+                await eventually(lambda: len(cluster.decisions(permit.call_id)) == 5)
         assert len(undo.runs) == 1
         assert cluster.prove().holds
         assert cluster.decisions(permit.call_id)[-1].decision.committed_epoch == 2
@@ -235,7 +236,7 @@ def test_a_leaving_compensator_leaves_new_compensations_to_the_next_one() -> Non
             undoes = compensator(connection, "reserve", undo)
             life = asyncio.ensure_future(undoes.run())
             first = await fenced(planner, "reserve")
-            await until(lambda: len(undo.runs) == 1)
+            await eventually(lambda: len(undo.runs) == 1)
             undoes.stop()
             await asyncio.sleep(1)
             await fenced(planner, "reserve")

@@ -18,9 +18,10 @@ from epochfence.clients.planner import Planner
 from epochfence.errors import ClusterError, FencedError, LogError
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 from epochfence.testing import MemoryCluster, run
-from tests.support.contract.attendants import until, until_it_crashes
+from tests.support.contract.attendants import until_it_crashes
 from tests.support.contract.gateway import SCENARIOS, Tool, gateway, opened, results
 from tests.support.contract.planner import Scenario, decisions_of
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
@@ -50,8 +51,8 @@ def test_an_answer_that_was_not_sent_before_a_crash_is_sent_by_the_next_life_wit
         async with cluster.connect() as connection, Planner(connection) as planner:
             permit = await opened(planner, "gateway")
             async with until_it_crashes(gateway(connection, "gateway", reserve, journal=journal)):
-                await until(lambda: tool.ended == 1)
-                await until(recorded)
+                await eventually(lambda: tool.ended == 1)
+                await eventually(recorded)
             cluster.reconnect()
             ((start, _, answer),) = journal.starts(topic_id, "gateway", "gateway").unsettled()
             assert answer is not None
@@ -72,7 +73,7 @@ def test_two_processes_under_one_name_fence_each_other() -> None:
         async with cluster.connect() as connection, Planner(connection) as planner:
             life = asyncio.ensure_future(gateway(connection, "gateway", first, journal=journal).run())
             permit = await opened(planner, "gateway")
-            await until(lambda: len(first.runs) == 1)
+            await eventually(lambda: len(first.runs) == 1)
             async with gateway(connection, "gateway", second, journal=journal):
                 assert isinstance(await planner.wait(permit), Compensating)
                 gate.set()

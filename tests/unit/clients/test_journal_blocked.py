@@ -15,9 +15,9 @@ from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.clients.planner import Planner
 from epochfence.testing import MemoryCluster, run
-from tests.support.contract.attendants import until
 from tests.support.contract.compensator import compensator, fenced
 from tests.support.contract.planner import LONG_MS
+from tests.support.waiting import eventually
 
 LARGE = b"x" * 100_000
 """It needs new pages in the file."""
@@ -72,7 +72,7 @@ def test_positions_that_cannot_be_saved_end_nothing_and_are_saved_later(journal:
                         await planner.open("reserve", timeout_ms=LONG_MS)
                         await asyncio.sleep(20)
                     assert mine.positions() == before
-                    await until(lambda before=before: mine.positions() != before)
+                    await eventually(lambda before=before: mine.positions() != before)
 
     run(scene())
 

@@ -16,7 +16,7 @@ from epochfence.engine.process.status_server import MAX_CONNECTIONS, StatusServe
 from epochfence.errors import UsageError
 from epochfence.settings import Settings, load_settings
 from tests.support.processes.status import asked, get, samples
-from tests.support.servers.corner import until
+from tests.support.waiting import until
 
 SETTINGS = Settings()
 
