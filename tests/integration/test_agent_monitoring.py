@@ -18,7 +18,7 @@ def test_a_fence_is_not_ready_while_its_events_get_no_decision(fenced):
         return name
 
     with epochfence.Fence.start([greet], connection=fenced.settings) as fence, ThreadPoolExecutor() as pool:
-        assert fence.health().ready
+        until(lambda: fence.health().ready, "the reading of the log")
         fenced.processor.stop()
         greeting = pool.submit(greet, "world")
         until(lambda: "Is a processor running?" in str(fence.health().reason), "the outage")

@@ -14,7 +14,7 @@ from epochfence.calls.monitoring.measurement import OUTCOMES, RECORDERS, Measure
 
 _PREFIX = "epochfence_agent_"
 _GAUGES_OF_AN_AGENT = {
-    "ready": "1 if calls can start, otherwise 0.",
+    "ready": "1 if the fence has read the log and calls can start, otherwise 0.",
     "log_age_seconds": "Time since the fence last knew that it had read the whole log.",
     "running_calls": "Calls that wait or run in this process.",
 }
@@ -98,7 +98,7 @@ def _ages_s(fences: list[Fence], state: State) -> dict[str, dict[str, float]]:
     ages_s: dict[str, dict[str, float]] = {tool: {} for fence in fences for tool in fence.tools}
     for fence in fences:
         now_ms = fence._core.calls.log.now_ms()
-        for call in fence._monitor.backlog.in_state(state):
+        for call in fence._monitor.calls_in_state(state):
             tool = call.tool.removeprefix(fence._agent)
             ages_s.setdefault(tool, {})[call.call_id] = (now_ms - call.changed_at_ms) / 1000
     return ages_s

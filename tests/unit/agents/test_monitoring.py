@@ -5,6 +5,7 @@ import inspect
 import logging
 import re
 import threading
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -15,6 +16,7 @@ from epochfence.agents.decorator import tool_of
 from epochfence.agents.metrics import FenceCollector
 from epochfence.clients import MemoryJournal
 from epochfence.clients.connections import outage
+from epochfence.clients.connections.log_reader import Batch
 from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
@@ -109,6 +111,42 @@ async def test_an_escalated_call_counts_after_a_restart_with_a_journal_until_it_
     await asyncio.sleep(1)
     assert counts(fence) == (0, 0, 0)
     assert lines("why=kept") == ["INFO an operator has resolved a call"]
+
+
+@scene
+@pytest.mark.parametrize("has_journal", [False, True])
+async def test_a_new_replica_is_ready_once_it_knows_the_earlier_calls(shop, has_journal):
+    registry = CollectorRegistry()
+    registry.register(FenceCollector())
+    options = {"name": uuid4().hex, "journal": MemoryJournal() if has_journal else None}
+    add = shop.tool(undo=None, resource=None, before=None)
+    async with Fence.open([add], connection=shop.cluster.connect(), **options) as fence:
+        await shop.ask(fence, add, "a", lands=1)
+        await asyncio.sleep(60)
+    connection = await shop.stack.enter_async_context(shop.cluster.connect())
+    connection.read = partial(read_slowly, connection.read)
+
+    fence = await shop.stack.enter_async_context(Fence.open([add], connection=connection, **options))
+
+    def value(name, **labels):
+        return registry.get_sample_value(f"epochfence_agent_{name}", {"agent": options["name"], **labels})
+
+    assert fence.health().reason == "the fence has not read the log yet"
+    while not fence.health().ready:
+        assert value("ready") == 0
+        assert value("oldest_pending_undo_age_seconds", tool="add") == 0  # the past must not raise an alert
+        await asyncio.sleep(0.1)
+    assert counts(fence) == (0, 0, 1)
+    assert value("ready") == value("escalated_calls", tool="add") == 1
+
+
+async def read_slowly(read, start):
+    """One decision a second."""
+    async for batch in read(start):
+        for committed in batch.decisions:
+            await asyncio.sleep(1)
+            yield Batch([committed], {committed.partition: committed.offset + 1}, caught_up=False)
+        yield batch._replace(decisions=[])
 
 
 @scene

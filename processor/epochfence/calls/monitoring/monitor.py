@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from epochfence.call_view import State, state_after
+from epochfence.call_view import CallView, State, state_after
 from epochfence.calls.monitoring.backlog import Backlog, Change
 from epochfence.calls.monitoring.log_probe import LogProbe
 from epochfence.calls.runtime import Calls
@@ -28,7 +28,7 @@ class Health:
     """The answer of `Fence.health`. Times are in seconds."""
 
     ready: bool
-    """Whether calls can start, as far as the fence knows."""
+    """Whether the fence has read the log, and calls can start as far as it knows."""
     reason: str | None
     """Why they cannot, or None."""
     log_age: float
@@ -75,14 +75,24 @@ class Monitor:
     def health(self) -> Health:
         """The present health. Any thread may ask."""
         reason = self._closing_reason or self._probe.problem
+        if reason is None and not self._knows_earlier_calls:
+            reason = "the fence has not read the log yet"
         return Health(
             ready=reason is None,
             reason=reason,
             log_age=round(self._probe.age_s, 3),
             running_calls=len(self._calls.running()),
-            pending_undos=len(self.backlog.in_state(State.BEING_UNDONE)),
-            escalated_calls=len(self.backlog.in_state(State.NEEDS_A_PERSON)),
+            pending_undos=len(self.calls_in_state(State.BEING_UNDONE)),
+            escalated_calls=len(self.calls_in_state(State.NEEDS_A_PERSON)),
         )
+
+    def calls_in_state(self, state: State) -> list[CallView]:
+        """The agent's calls in this state. There are none until the log is read, because the backlog shows the past."""
+        return self.backlog.in_state(state) if self._recovery.has_read_the_log.is_set() else []
+
+    @property
+    def _knows_earlier_calls(self) -> bool:
+        return self._recovery.has_read_the_log.is_set() and self._changed_since_start is None
 
     # ---- decisions --------------------------------------------------------------------------------------------------
 
