@@ -62,8 +62,6 @@ class UnfinishedCall(CallProgress):
     """The decision with the live compensation."""
     is_refused: bool = False
     """This process has found that another try of the undo cannot help."""
-    skipped_equal_calls: list[str] | None = None
-    """The later equal calls that a search of the log has found. None before the search."""
     look_again_ms: int = 0
     lease: UndoLeaseEntry = field(default_factory=UndoLeaseEntry)
     """The newest entry of its ledger of undos, while the log has no ledgers."""

@@ -23,7 +23,7 @@ from epochfence.calls.labels import is_of_agent
 from epochfence.calls.never_started import close_if_never_started
 from epochfence.calls.open_calls import OpenCalls, Target, UnfinishedCall
 from epochfence.calls.run_state import HEARTBEATS_APART_MS
-from epochfence.calls.skipped_calls import find_equal_calls
+from epochfence.calls.skipped_calls import SkippedCalls
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.cluster_retries import retry
@@ -93,6 +93,7 @@ class CallRecovery(RecoveryPolicy):
         self._older_replicas = OlderReplicas(calls, unfinished)
         self._connection = calls.connection
         self._alerts = SharedAlerts(calls, on_attention)
+        self._skipped_calls = SkippedCalls(calls.connection, unfinished.tools)
         self._agent = agent
         self._began_ms = 0
         """When the log was first read to its end. Earlier decisions may have been skipped."""
@@ -149,10 +150,9 @@ class CallRecovery(RecoveryPolicy):
         call = self.live(run)
         was_closed = call.released is not None and call.released.decision.status is Status.COMMITTED
         may_be_skipped = was_closed and self.compensator.has_skipped and since_ms < self._began_ms
-        if may_be_skipped and call.skipped_equal_calls is None:
-            found = await find_equal_calls(self._connection, self._unfinished.tools, target, since_ms)
-            call.skipped_equal_calls = [call_id for call_id in found if call_id != call.call_id]
-        return self._unfinished.equal_calls_since(call.call_id, target, since_ms) + (call.skipped_equal_calls or [])
+        skipped = await self._skipped_calls.find_equal_calls(target, since_ms) if may_be_skipped else []
+        others = [call_id for call_id in skipped if call_id != call.call_id]
+        return self._unfinished.equal_calls_since(call.call_id, target, since_ms) + others
 
     def on_caught_up(self) -> None:
         """Look for abandoned calls from now on, while any call is unfinished."""
@@ -168,6 +168,7 @@ class CallRecovery(RecoveryPolicy):
         """
         for observe in self.observers:
             observe(found.decision)
+        self._skipped_calls.take(found)
         work = self._older_replicas.work_after(found)
         if work is not None:
             self.beside_the_undos(work)
@@ -392,6 +393,7 @@ class CallRecovery(RecoveryPolicy):
     async def close(self) -> None:
         """Stop looking for abandoned calls, and warn if last undos are left to another replica or the next start."""
         await end_tasks([] if self._looking_after is None else [self._looking_after])
+        await self._skipped_calls.close()
         left = [call.call_id for call in self._unfinished if call.call_id in self._left]
         if left:
             log.warning(

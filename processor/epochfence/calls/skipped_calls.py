@@ -1,35 +1,132 @@
 """Searches the decisions that a start from a snapshot or a journal has skipped.
 
 A late answer opens a finished call again, and its undo must not remove the effect of an equal call made since. A
-replica that began after the call does not know these. The case is rare, so it reads them only then.
+replica that began after the call does not know these. It reads them only when an undo asks, and one search serves all
+the undos of a redrive:
+
+1. Read the range once, and watch the target of each call that was given up in it.
+2. Read it again, and note the calls that have opened with these targets. So memory does not grow with the other calls.
+3. The replica's own reading adds the calls that open later, for an hour. Then all of it is dropped.
 """
 
-from collections.abc import Mapping
+import asyncio
+import math
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass, field
 
 from epochfence.calls.open_calls import Target, target_of
 from epochfence.calls.tools import Tool
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import reader_of
+from epochfence.clients.round_trip import end_tasks
+from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Verdict
 
-
-async def find_equal_calls(
-    connection: Connection, tools: Mapping[str, Tool], target: Target, since_ms: int
-) -> list[str]:
-    """The calls with this target that have opened after a time. Raises ClusterError and LogError."""
-    found = []
-    async for batch in connection.read(await reader_of(connection).offsets_at(since_ms)):
-        later = (committed.decision for committed in batch.decisions if committed.timestamp_ms > since_ms)
-        found += [decision.call_id for decision in later if _opened_target(decision, tools) == target]
-        if batch.caught_up:
-            break
-    return found
+_KEEP_MS = 3_600_000
 
 
-def _opened_target(decision: Decision, tools: Mapping[str, Tool]) -> Target | None:
-    dispatch = decision.dispatch
-    if dispatch is None or decision.verdict is not Verdict.OPEN or is_undo(decision.call_id):
-        return None
-    return target_of(tools[dispatch.tool], dispatch.arguments) if dispatch.tool in tools else None
+@dataclass(slots=True)
+class _Openings:
+    """The calls with one target."""
+
+    opened_ms: dict[str, int] = field(default_factory=dict)
+    complete_since_ms: float = math.inf
+
+
+class SkippedCalls:
+    """Finds the equal calls of a replica's undos. Give `take` each decision that the replica reads."""
+
+    def __init__(self, connection: Connection, tools: Mapping[str, Tool]) -> None:
+        self._connection = connection
+        self._tools = tools
+        self._watched: dict[Target, _Openings] = {}
+        self._waiting: list[tuple[Target, int]] = []
+        """The arguments of each `find_equal_calls` that has not returned."""
+        self._search: asyncio.Task[None] | None = None
+        self._kept_until_ms = 0
+
+    async def find_equal_calls(self, target: Target, since_ms: int) -> list[str]:
+        """The calls with this target that have opened after a time. Raises ClusterError and LogError.
+
+        If this is cancelled, the search goes on, so that the undo's next try does not begin it again.
+        """
+        self._waiting.append((target, since_ms))
+        try:
+            while not self._is_known(target, since_ms):
+                await self._join_search()
+        finally:
+            self._waiting.remove((target, since_ms))
+        return [call_id for call_id, opened_ms in self._watched[target].opened_ms.items() if opened_ms > since_ms]
+
+    def take(self, committed: CommittedDecision) -> None:
+        """Step 3."""
+        if not self._watched:
+            return
+        if self._search is None and not self._waiting and self._connection.now_ms() > self._kept_until_ms:
+            self._watched = {}
+        else:
+            self._note_opening(committed)
+
+    async def close(self) -> None:
+        """Cancel a running search."""
+        await end_tasks([] if self._search is None else [self._search])
+
+    def _is_known(self, target: Target, since_ms: int) -> bool:
+        return target in self._watched and self._watched[target].complete_since_ms <= since_ms
+
+    async def _join_search(self) -> None:
+        if self._search is None:
+            self._search = asyncio.create_task(self._search_log())
+            self._search.add_done_callback(self._note_end_of_search)
+        search = self._search
+        await asyncio.wait([search])
+        search.result()
+
+    def _note_end_of_search(self, search: "asyncio.Task[None]") -> None:
+        self._search = None
+        self._kept_until_ms = self._connection.now_ms() + _KEEP_MS
+        if not search.cancelled():
+            search.exception()  # asyncio would log an error that no undo waits for any more
+
+    async def _search_log(self) -> None:
+        """Steps 1 and 2, for the undos that wait now."""
+        unknown = [asked for asked in self._waiting if not self._is_known(*asked)]
+        if not unknown:
+            return
+        since_ms = min(asked_ms for _, asked_ms in unknown)
+        if self._watched:
+            # Undos may come newest first. Doubling the range keeps the sum of all searches proportional to the longest.
+            since_ms = max(0, since_ms - abs(self._connection.now_ms() - since_ms))
+        start = await reader_of(self._connection).offsets_at(since_ms)
+        targets = {target for target, _ in unknown}
+        async for committed in self._read_to_end(start):
+            decision = committed.decision
+            if decision.verdict is not Verdict.OPEN and (target := self._dispatched_target(decision)):
+                targets.add(target)
+        # From here on `take` notes these targets, and the second reading covers all that `take` has got before.
+        searched = [self._watched.setdefault(target, _Openings()) for target in targets]
+        async for committed in self._read_to_end(start):
+            self._note_opening(committed)
+        for openings in searched:
+            openings.complete_since_ms = min(openings.complete_since_ms, since_ms)
+
+    async def _read_to_end(self, start: Mapping[int, int]) -> AsyncIterator[CommittedDecision]:
+        async for batch in self._connection.read(start):
+            for committed in batch.decisions:
+                yield committed
+            if batch.caught_up:
+                return
+
+    def _note_opening(self, committed: CommittedDecision) -> None:
+        decision = committed.decision
+        target = self._dispatched_target(decision) if decision.verdict is Verdict.OPEN else None
+        if target is not None and target in self._watched:
+            self._watched[target].opened_ms[decision.call_id] = committed.timestamp_ms
+
+    def _dispatched_target(self, decision: Decision) -> Target | None:
+        dispatch = decision.dispatch
+        if dispatch is None or dispatch.tool not in self._tools or is_undo(decision.call_id):
+            return None
+        return target_of(self._tools[dispatch.tool], dispatch.arguments)
