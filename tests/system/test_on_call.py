@@ -320,6 +320,7 @@ def test_the_first_page_begins_with_the_calls_that_need_a_person(console):
     [
         ("find?tool=chrage", 400, "Did you mean shop/charge?"),
         ("find?text=x&since=today", 400, "is no time"),
+        ("waiting?page=0", 400, "is no page"),
         ("call?id=nobody", 404, "no decision about call"),
         ("conversation", 404, "no call of the conversation"),
         ("nothing", 404, "no such page"),
@@ -397,11 +398,12 @@ def test_in_a_browser_the_first_page_says_for_as_long_as_the_console_does_not_an
         notice.wait_for(state="hidden")  # so the page's own policy lets it ask
 
 
-def test_in_a_browser_an_opened_command_stays_open_when_the_first_page_changes(console):
-    changed = console.get("/").text.replace("4 calls need", "5 calls need")
+def test_in_a_browser_a_selected_command_stays_selected_when_the_first_page_changes(console):
+    changed = console.get("/").text.replace("By tool and cause", "Changed")
     with tab() as shown:
         shown.goto(str(console.base_url))
-        shown.locator("summary").nth(1).click()
+        command = shown.locator(".command").nth(1)
+        command.click()
         shown.route("**/*", lambda request: request.fulfill(body=changed, content_type="text/html"))
-        shown.get_by_text("5 calls need a person").wait_for()
-        assert shown.locator("details").evaluate_all("all => all.map(one => one.open)") == [False, True, False, False]
+        shown.get_by_text("Changed").wait_for()
+        assert shown.evaluate("getSelection().toString().trim()") == command.text_content()

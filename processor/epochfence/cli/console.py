@@ -34,7 +34,9 @@ def console(
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Serve a web dashboard: escalated calls, counts by tool, search, conversations and timelines.
+    """Serve a web dashboard: escalated calls, outcomes over time, search, conversations and timelines.
+
+    Escalated calls are grouped by tool and cause, and each group has the `resolve` dry run for its calls alone.
 
     The dashboard is read-only and self-contained, and needs the `console` extra. It prints its address when ready, and
     runs until Ctrl-C or SIGTERM.

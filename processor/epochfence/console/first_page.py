@@ -9,8 +9,9 @@ from typing import NamedTuple
 from epochfence.audit.archive import Archive
 from epochfence.audit.escalated_calls import CallsNeedingAPerson, NewDecisions
 from epochfence.audit.outcome_counts import Group, Overview
-from epochfence.audit.report import MAX_BUCKETS, WIDTHS_MS
 from epochfence.audit.time_ranges import offset_at
+from epochfence.console.charts import interval_ms
+from epochfence.console.groups import EscalatedGroup, group_escalated, merge_other_problems
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
 from epochfence.stories import State, Story
@@ -24,6 +25,8 @@ _COST_FACTOR = 10
 _FORGET_EVERY_S = 60.0
 _STALE_S = 30.0
 _END_S = 2.0
+_MAX_BUCKETS = 3_000
+"""Many more than a chart has bars, so that it can zoom in."""
 
 
 class Counts(NamedTuple):
@@ -41,6 +44,7 @@ class FirstPage(NamedTuple):
     waiting: list[Story]
     counts: Counts | None
     trouble: str
+    groups: list[EscalatedGroup]
 
 
 class LogFollower:
@@ -52,7 +56,7 @@ class LogFollower:
     def __init__(self, open_archive: Callable[[], Archive], window_ms: int) -> None:
         self.window_ms = window_ms
         self._open_archive = open_archive
-        self._waiting: list[Story] = []
+        self._waiting: tuple[list[Story], list[EscalatedGroup]] = [], []
         self._counts: Counts | None = None
         self._errors: dict[str, Exception] = {}
         self._read_at_s = time.monotonic()
@@ -85,7 +89,8 @@ class LogFollower:
         errors = [str(error) or type(error).__name__ for error in list(self._errors.values())]
         if time.monotonic() - self._read_at_s > _STALE_S:
             errors.append(f"it has not answered for more than {_STALE_S:.0f} s")
-        return FirstPage(self._waiting, self._counts, f"The log cannot be read: {errors[0]}" if errors else "")
+        stories, groups = self._waiting
+        return FirstPage(stories, self._counts, f"The log cannot be read: {errors[0]}" if errors else "", groups)
 
     def _run_until_closed(self, work: Callable[[], None]) -> None:
         """Run `work` again after each error. The page shows the error until `work` has read the log again."""
@@ -104,7 +109,9 @@ class LogFollower:
         waiting = CallsNeedingAPerson(self._open_archive())
         while True:
             waiting.refresh()
-            self._waiting = waiting.stories
+            stories = waiting.stories
+            if stories != self._waiting[0]:
+                self._waiting = stories, group_escalated(stories)
             self._read_at_s = time.monotonic()
             self._errors.pop("_follow_waiting", None)
             self._has_looked.set()
@@ -137,6 +144,5 @@ class LogFollower:
 
 
 def _counts_of(overview: Overview) -> Counts:
-    span_ms = overview.span_ms()
-    width_ms = next((width for width in WIDTHS_MS if width >= 1_000 and span_ms < width * MAX_BUCKETS), WIDTHS_MS[-1])
-    return Counts(overview.by_tool(), overview.over_time(width_ms), width_ms, overview.groups())
+    width_ms = interval_ms(overview.span_ms(), _MAX_BUCKETS)
+    return Counts(overview.by_tool(), overview.over_time(width_ms), width_ms, merge_other_problems(overview.groups()))

@@ -2,29 +2,40 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.outcome_counts import Group, Wanted
+from epochfence.audit.outcome_counts import Wanted
 from epochfence.audit.render import timeline
-from epochfence.audit.render.decision_sentences import advice
 from epochfence.audit.render.pages import make_page
-from epochfence.audit.render.report_charts import outcome_charts
 from epochfence.audit.search import find
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, parse_time_ms
 from epochfence.audit.timeline import read_timeline
 from epochfence.call_view.states import state_named
+from epochfence.console.charts import time_charts
 from epochfence.console.first_page import LogFollower
+from epochfence.console.paging import PAGE_SIZE, Page, page_number
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.stories import State, Story
-from epochfence.stories.sentences import counted, reason_of
+from epochfence.stories import Story
+from epochfence.stories.causes import has_cause
+from epochfence.stories.commands import Advice, cause_command
+from epochfence.stories.sentences import counted
 from epochfence.system.clock import wall_clock_ms
 
 Query = Mapping[str, str]
 
-_FIRST_PAGE_STORIES = 5
-_MOST_STORIES = 500
+_FIRST_PAGE_LINES = 10
+_MAX_WHOLE_STORIES = 20
+_LIST_DEFAULTS: dict[str, Any] = {
+    "is_search": False,
+    "is_conversation": False,
+    "within_words": 0,
+    "steps": (),
+    "page": None,
+    "now_ms": None,
+}
 
 
 class NotFoundError(EpochfenceError):
@@ -39,29 +50,43 @@ class Pages:
         self._log_options = log_options
 
     def first(self, query: Query) -> str:
-        """The first page: the calls that need an operator, then the counts."""
+        """The first page: outcomes over time, the calls that need an operator by cause, and the counts."""
         view = self._live.view()
-        self._set_log_options(view.waiting[:_FIRST_PAGE_STORIES])
-        tools = Counter[str | None](story.tool for story in view.waiting if not story.is_only_flagged)
-        without_undo = {story.tool for story in view.waiting if not story.has_undo}
+        now_ms = wall_clock_ms()
+        since_ms = now_ms - self._live.window_ms
         charts = []
         if view.counts is not None:
-            charts = list(outcome_charts(view.counts.over_time, view.counts.width_ms))
+            charts = time_charts(view.counts.over_time, view.counts.width_ms, since_ms, now_ms)
         return make_page(
             "console",
             served=True,
             view=view,
-            most_stories=_FIRST_PAGE_STORIES,
-            waiting_groups=_groups(view.waiting),
-            steps=advice(tools, without_undo, self._log_options),
+            most_lines=_FIRST_PAGE_LINES,
+            group_command=partial(cause_command, log_options=self._log_options),
+            now_ms=now_ms,
             window_ms=self._live.window_ms,
-            since_ms=_whole_minute(wall_clock_ms() - self._live.window_ms),
+            since_ms=_whole_minute(since_ms),
             charts=charts,
         )
 
     def waiting(self, query: Query) -> str:
-        """All calls that need an operator."""
-        return self._list("Calls that need a person", self._live.view().waiting)
+        """The calls that need an operator, longest wait first. `tool` and `cause` choose a group."""
+        view = self._live.view()
+        tool, cause = query.get("tool"), query.get("cause")
+        stories = [
+            story for story in view.waiting if tool in (None, story.tool) and (cause is None or has_cause(story, cause))
+        ]
+        page = Page.nearest(page_number(query), len(stories))
+        notes = ["The longest wait comes first." if stories else "There are none."]
+        if view.trouble:
+            notes.append(f"{view.trouble}. This page may be out of date.")
+        steps = []
+        if stories and tool is not None and cause is not None:
+            steps = [Advice("The dry run for these calls", cause_command(tool, cause, self._log_options))]
+        heading = ": ".join(filter(None, ("Calls that need a person", tool, cause)))
+        return self._page(
+            heading, stories[page.rows], notes, page=page, query=query, steps=steps, now_ms=wall_clock_ms()
+        )
 
     def find(self, archive: Archive, query: Query) -> str:
         """The result of the search box, as `epochfence audit find` prints it."""
@@ -75,18 +100,15 @@ class Pages:
             within = ALL_TIME
         if not text and wanted == Wanted() and not since:
             raise UsageError("give a text, or choose calls by tool, outcome or time")
-        result = find(archive, text, wanted, within, anywhere=bool(query.get("anywhere")))
-        notes = []
-        if result.calls > len(result.stories):
-            notes.append(f"These are the newest {len(result.stories):,} of {result.calls:,} calls.")
-        return self._list(
-            f"Calls with {text}" if text else "Calls",
-            result.stories,
-            notes,
-            asked=query,
-            is_search=True,
-            within_words=result.within_words,
-        )
+        most = page_number(query) * PAGE_SIZE
+        result = find(archive, text, wanted, within, most=most, anywhere=bool(query.get("anywhere")))
+        heading = f"Calls with {text}" if text else "Calls"
+        values = {"asked": query, "is_search": True, "within_words": result.within_words}
+        if result.calls <= PAGE_SIZE:
+            return self._list(heading, result.stories, query, **values)
+        page = Page.nearest(page_number(query), result.calls)
+        notes = [f"{result.calls:,} calls, the newest first."]
+        return self._page(heading, result.stories[::-1][page.rows], notes, page=page, query=query, **values)
 
     def conversation(self, archive: Archive, query: Query) -> str:
         """The calls of one conversation. Raises NotFoundError."""
@@ -94,7 +116,7 @@ class Pages:
         stories = read_conversation(archive, name, ALL_TIME)
         if not stories:
             raise NotFoundError(f"there is no call of the conversation {name!r:.300}")
-        return self._list(f"Conversation {name}", stories, is_conversation=True)
+        return self._list(f"Conversation {name}", stories, query, is_conversation=True)
 
     def call(self, archive: Archive, query: Query) -> str:
         """The timeline of one call. Raises NotFoundError."""
@@ -108,32 +130,19 @@ class Pages:
         """A page that says why there is no result."""
         return self._page(text[:1].upper() + text[1:], [], [], asked=query, is_search=is_search)
 
-    def _list(self, heading: str, stories: Sequence[Story], notes: Sequence[str] = (), **values: Any) -> str:
-        """A page with these stories and their count by state. A long list is cut."""
-        notes = [*notes, f"{counted(Counter(story.state for story in stories))}."]
-        if len(stories) > _MOST_STORIES:
-            notes.append(f"The page shows the first {_MOST_STORIES}. `epochfence audit` prints all.")
-        shown = stories[:_MOST_STORIES]
-        self._set_log_options(shown)
-        return self._page(heading, shown, notes, **values)
-
-    def _page(self, heading: str, stories: Sequence[Story], notes: Sequence[str], **values: Any) -> str:
-        values = {"is_search": False, "is_conversation": False, "within_words": 0} | values
-        return make_page("calls", served=True, heading=heading, stories=stories, notes=notes, **values)
-
-    def _set_log_options(self, stories: Sequence[Story]) -> None:
-        """Let the commands of these stories name the console's log."""
+    def _list(self, heading: str, stories: Sequence[Story], query: Query, **values: Any) -> str:
+        """A page with these stories and their count by state. A few are shown whole, and many as lines in pages."""
+        notes = [f"{counted(Counter(story.state for story in stories))}."]
+        if len(stories) > _MAX_WHOLE_STORIES:
+            page = Page.nearest(page_number(query), len(stories))
+            return self._page(heading, stories[page.rows], notes, page=page, query=query, **values)
         for story in stories:
             story.log_options = self._log_options
+        return self._page(heading, stories, notes, **values)
 
-
-def _groups(waiting: Sequence[Story]) -> list[Group]:
-    """The calls that need an operator, by tool and reason. The largest group comes first."""
-    examples: dict[tuple[str, str], list[str]] = {}
-    for story in waiting:
-        examples.setdefault((story.tool, reason_of(story)), []).append(story.call_id)
-    groups = (Group(tool, State.NEEDS_A_PERSON, why, len(ids), ids[0]) for (tool, why), ids in examples.items())
-    return sorted(groups, key=lambda group: -group.calls)
+    def _page(self, heading: str, stories: Sequence[Story], notes: Sequence[str], **values: Any) -> str:
+        values = _LIST_DEFAULTS | values
+        return make_page("calls", served=True, heading=heading, stories=stories, notes=notes, **values)
 
 
 def _whole_minute(time_ms: int) -> int:

@@ -36,21 +36,23 @@ def cause_key(story: CallView) -> str:
     return f"undo-failed-{error_class[1]}" if error_class else "undo-failed"
 
 
-def cause_wording(story: CallView) -> str:
-    """The cause in words, with `#` for whatever varies from call to call.
+def cause_text(story: CallView) -> str:
+    """The cause in words. If the undo fails, that is the cause, however the call came to be given up."""
+    if not story.has_undo or not story.undo_error or story.is_reported:
+        return reason_of(story)
+    if story.refusal is not None:
+        return f"the undo was refused: {story.refusal}"
+    return f"the undo fails: {story.undo_error}"
 
-    If the undo fails, that is the cause, however the call came to be given up.
-    """
-    if story.has_undo and story.undo_error and not story.is_reported:
-        text = story.refusal or story.undo_error
-    else:
-        text = reason_of(story)
+
+def without_ids(text: str) -> str:
+    """The wording of a text: it has `#` for whatever seems to vary from call to call."""
     return _VARIABLE_WORD.sub("#", _QUOTED.sub("#", text))
 
 
 def narrow_cause_key(story: CallView) -> str:
-    """The key that only calls with the same `cause_key` and the same `cause_wording` share."""
-    digest = sha256(cause_wording(story).encode(errors="replace")).hexdigest()
+    """The key that only calls with the same `cause_key` and the same wording of their `cause_text` share."""
+    digest = sha256(without_ids(cause_text(story)).encode(errors="replace")).hexdigest()
     return f"{cause_key(story)}.{digest[:_DIGEST_CHARACTERS]}"
 
 

@@ -34,6 +34,11 @@ def first_command(story: CallView) -> str | None:
     return next((step.command for step in next_steps(story)), None)
 
 
+def cause_command(tool: str, cause_key: str, log_options: str) -> str:
+    """The dry run for the escalated calls of one tool and cause."""
+    return f"epochfence resolve {tool_option(tool)} --cause {shell_word(cause_key)} {log_options}".rstrip()
+
+
 def command(verb: str, word: str, *options: str) -> str:
     """A command line with a sender's text as one word, which is safe to paste into a shell."""
     if word.startswith("-"):

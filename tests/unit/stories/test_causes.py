@@ -49,6 +49,7 @@ def test_each_cause_has_a_key_that_needs_no_quotes(events, key):
         ("503 for order 7", "502 for order 4711"),
         ("no charge ch_AbCd", "no charge ch_9xYz"),
         ("no user 'ada lovelace' in eu-1", "no user 'bo' in us-2"),
+        ("job 'NIGHTLY_SYNC' (ID='17') is busy", "job 'EXPORT' (ID='90210') is busy"),
         ("cannot write to ada@example.com", "cannot write to bo@example.org"),
         ("POST https://pay.example/refunds/ab failed", "POST https://pay.example/refunds/cd failed"),
         ("request deadbeef failed", "request 0b5e3a64-4d29-5e57-b2d8-a41c6f037c1f failed"),

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from epochfence.audit.render.decision_sentences import plain, released, shortened
 from epochfence.audit.render.sections import story_fields
 from epochfence.audit.time_ranges import duration_words, when
-from epochfence.stories import State, bodies, commands, sentences
+from epochfence.stories import State, bodies, causes, commands, sentences
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -74,7 +74,9 @@ def _environment() -> Environment:
     )
     environment.globals.update(states=list(State), most_rows=_MOST_ROWS, story_fields=story_fields)
     environment.filters.update(
+        age=_age,
         as_text=bodies.as_text,
+        cause_text=causes.cause_text,
         dashed=lambda state: state.replace(" ", "-"),
         duration=duration_words,
         lines=_lines,
@@ -86,6 +88,15 @@ def _environment() -> Environment:
         when=when,
     )
     return environment
+
+
+def _age(ms: int) -> str:
+    """A waiting time. It has no seconds, so that a live page does not change all the time."""
+    if ms < 60_000:
+        return "< 1 min"
+    if ms < 120_000:
+        return "1 min"
+    return sentences.duration(ms - ms % 60_000)
 
 
 def _lines(value: Any) -> list[str]:

@@ -70,8 +70,15 @@ def outcome_charts(buckets: Mapping[int, Counter[State]], width_ms: int) -> Iter
     starts_ms = range(max(min(buckets), last_ms - _MOST_BARS * width_ms), last_ms + 1, width_ms)
     others = [state for state in State if state is not State.DONE]
     for about, states in (("Calls by outcome", [State.DONE, *others]), ("Without the done calls", others)):
-        parts = {at_ms: [buckets.get(at_ms, Counter())[state] for state in states] for at_ms in starts_ms}
-        yield from _chart(about, list(map(str, states)), [f"of-state {one.replace(' ', '-')}" for one in states], parts)
+        yield from outcome_chart(about, states, buckets, starts_ms)
+
+
+def outcome_chart(
+    about: str, states: Sequence[State], buckets: Mapping[int, Counter[State]], starts_ms: Sequence[int]
+) -> Iterator[Chart]:
+    """The chart of the calls in these states, with a bar for each of `starts_ms`, unless it is empty."""
+    parts = {at_ms: [buckets.get(at_ms, Counter())[state] for state in states] for at_ms in starts_ms}
+    return _chart(about, list(map(str, states)), [f"of-state {one.replace(' ', '-')}" for one in states], parts)
 
 
 def _chart(

@@ -9,9 +9,11 @@ const refresh = async () => {
     for (const part of page.querySelectorAll('[data-live]')) {
       if (known.get(part.id) === part.innerHTML) continue;
       known.set(part.id, part.innerHTML);
-      const opened = new Set([...document.querySelectorAll('details[open]')].map(one => one.dataset.of));
-      for (const one of part.querySelectorAll('details')) one.open = opened.has(one.dataset.of);
+      const selected = getSelection().toString().trim();
       document.getElementById(part.id).replaceWith(part);
+      // The counts change all the time in an incident, also between a click on a command and Ctrl-C.
+      const same = selected && [...part.querySelectorAll('code')].find(code => code.textContent === selected);
+      if (same) getSelection().selectAllChildren(same);
     }
     document.getElementById('away').hidden = true;
   } catch {

@@ -1,0 +1,100 @@
+"""The first page's charts of outcomes over time. They show when an incident began, and whether it has ended."""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from itertools import count
+from typing import NamedTuple
+
+from epochfence.audit.render.report_charts import Chart, outcome_chart
+from epochfence.audit.report import WIDTHS_MS
+from epochfence.stories import State
+
+_MAX_BARS = 150
+_MAX_TICKS = 6
+_MIN_WIDTH_MS = 1_000
+_DAY_MS = 86_400_000
+_MARGIN_BARS = 5
+_NOT_DONE = [state for state in reversed(State) if state is not State.DONE]
+"""The escalated calls come first, so that they stand on the axis."""
+
+
+class Tick(NamedTuple):
+    """A label of the time axis, and its distance from the left end."""
+
+    percent: float
+    text: str
+
+
+class TimeChart(NamedTuple):
+    """A chart whose bars have the calls that began in `bar_ms`."""
+
+    chart: Chart
+    bar_ms: int
+    ticks: list[Tick]
+
+
+def interval_ms(span_ms: int, max_intervals: int, at_least_ms: int = _MIN_WIDTH_MS) -> int:
+    """The shortest round interval of which fewer than `max_intervals` fill the span."""
+    fitting = (width for width in WIDTHS_MS if width >= at_least_ms and span_ms < width * max_intervals)
+    return next(fitting, WIDTHS_MS[-1])
+
+
+def time_charts(buckets: Mapping[int, Counter[State]], bucket_ms: int, since_ms: int, now_ms: int) -> list[TimeChart]:
+    """All calls until now, and those that are not done, which the others would hide.
+
+    While calls are escalated, the second chart zooms in on the time in which they began.
+    """
+    if not buckets:
+        return []
+    whole = max(min(buckets), since_ms), max(*buckets, now_ms)
+    close = whole
+    escalated = [start_ms for start_ms, counts in buckets.items() if counts[State.NEEDS_A_PERSON]]
+    if escalated:
+        margin_ms = max((max(escalated) - min(escalated)) // 2, _MARGIN_BARS * bucket_ms)
+        close = max(min(escalated) - margin_ms, whole[0]), min(max(escalated) + margin_ms, whole[1])
+    about = "Without the done calls" if close == whole else "Around the escalations, without the done calls"
+    charts = (
+        _time_chart("Calls by outcome", [*_NOT_DONE, State.DONE], buckets, bucket_ms, *whole),
+        _time_chart(about, _NOT_DONE, buckets, bucket_ms, *close),
+    )
+    return [chart for chart in charts if chart is not None]
+
+
+def _time_chart(
+    about: str,
+    states: Sequence[State],
+    buckets: Mapping[int, Counter[State]],
+    bucket_ms: int,
+    first_ms: int,
+    last_ms: int,
+) -> TimeChart | None:
+    bar_ms = interval_ms(last_ms - first_ms, _MAX_BARS, bucket_ms)
+    bars: dict[int, Counter[State]] = defaultdict(Counter)
+    for start_ms, counts in buckets.items():
+        bars[start_ms - start_ms % bar_ms].update(counts)
+    starts_ms = range(first_ms - first_ms % bar_ms, last_ms + 1, bar_ms)
+    chart = next(outcome_chart(about, states, bars, starts_ms), None)
+    if chart is None:
+        return None
+    return TimeChart(chart, bar_ms, _ticks(starts_ms[0], len(starts_ms) * bar_ms))
+
+
+def _ticks(first_ms: int, span_ms: int) -> list[Tick]:
+    """Labels at round times in UTC. None is so near to an end that its text would be cut."""
+    rough_ms = interval_ms(span_ms, 4 * _MAX_TICKS)
+    steps_ms = (step for step in count(rough_ms, rough_ms) if _DAY_MS % step == 0 or step % _DAY_MS == 0)
+    step_ms = next(step for step in steps_ms if span_ms <= step * _MAX_TICKS)
+    ticks = []
+    for at_ms in range(first_ms - first_ms % step_ms, first_ms + span_ms, step_ms):
+        percent = round(100 * (at_ms - first_ms) / span_ms, 2)
+        if 7 <= percent <= 93:
+            ticks.append(Tick(percent, _tick_text(at_ms, step_ms)))
+    return ticks
+
+
+def _tick_text(at_ms: int, step_ms: int) -> str:
+    at = datetime.fromtimestamp(at_ms / 1000, UTC)
+    if at_ms % _DAY_MS == 0:
+        return f"{at:%b} {at.day}"
+    return f"{at:%H:%M:%S}" if step_ms % 60_000 else f"{at:%H:%M}"

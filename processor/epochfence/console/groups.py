@@ -1,0 +1,52 @@
+"""Groups calls by tool and cause, so that an outage is a few rows however many calls it hits."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from epochfence.audit.outcome_counts import Group
+from epochfence.stories import State, Story
+from epochfence.stories.causes import cause_key, narrow_cause_key, without_ids
+
+_MAX_WORDINGS = 8
+"""A cause with more wordings than this has a name or another unrecognized id in them, and stays one group."""
+
+
+class EscalatedGroup(NamedTuple):
+    """The escalated calls that `resolve --tool TOOL --cause KEY` selects. `oldest` has waited longest."""
+
+    tool: str
+    key: str
+    calls: int
+    oldest: Story
+    wordings: int
+
+
+def group_escalated(oldest_first: Sequence[Story]) -> list[EscalatedGroup]:
+    """Each call is in one group, and the largest group comes first. A cause with a few wordings is split by them."""
+    causes: dict[tuple[str, str], list[Story]] = defaultdict(list)
+    for story in oldest_first:
+        causes[story.tool, cause_key(story)].append(story)
+    groups = []
+    for (tool, key), stories in causes.items():
+        by_wording: dict[str, list[Story]] = defaultdict(list)
+        for story in stories:
+            by_wording[narrow_cause_key(story)].append(story)
+        if 1 < len(by_wording) <= _MAX_WORDINGS:
+            groups += [EscalatedGroup(tool, narrow, len(some), some[0], 1) for narrow, some in by_wording.items()]
+        else:
+            groups.append(EscalatedGroup(tool, key, len(stories), stories[0], len(by_wording)))
+    return sorted(groups, key=lambda group: -group.calls)
+
+
+def merge_other_problems(groups: Iterable[Group]) -> list[Group]:
+    """The groups of calls that are not escalated. Those whose reasons differ only by ids become one."""
+    merged: dict[tuple[str, State, str], Group] = {}
+    for group in groups:
+        if group.state is State.NEEDS_A_PERSON:
+            continue
+        reason = without_ids(group.reason)
+        key = group.tool, group.state, reason
+        earlier = merged.get(key)
+        merged[key] = group if earlier is None else earlier._replace(reason=reason, calls=earlier.calls + group.calls)
+    return sorted(merged.values(), key=lambda group: (-list(State).index(group.state), -group.calls))

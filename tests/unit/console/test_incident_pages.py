@@ -1,0 +1,183 @@
+"""The console after an outage: groups with their commands, a line for each call in pages, and the charts."""
+
+import html
+import re
+import shlex
+from collections import Counter
+from urllib.parse import parse_qsl, urlsplit
+
+import pytest
+
+from epochfence.audit.escalated_calls import CallsNeedingAPerson
+from epochfence.console.charts import time_charts
+from epochfence.console.first_page import LogFollower
+from epochfence.console.pages import Pages
+from epochfence.protocol.conventions import remarks
+from epochfence.protocol.vocabulary import Outcome
+from epochfence.stories import State
+from epochfence.stories.causes import cause_key, has_cause
+from epochfence.system.clock import wall_clock_ms
+from epochfence.wire.call_uuid import uuid_of
+from tests.support.logs.builders import call, compensation, result, timeout
+from tests.support.logs.memory_archive import NAMES, MemoryArchive
+from tests.support.processes.pages import Parsed
+from tests.support.waiting import until
+
+MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
+OUTAGE = {
+    "down": ("shop/charge", 60, "error: RuntimeError", "503 for order {number}"),
+    "names": ("shop/ship", 12, "error: KeyError", "no customer {name}"),
+    "closed": ("shop/charge", 5, "error: RuntimeError", "account {number} is closed"),
+    "shipped": ("shop/charge", 3, "refused", "order {number} has shipped"),
+    "mail": ("-it's mail", 2, "no undo", ""),
+}
+"""The start of the call_ids -> the tool, the number of calls, and the remark of their undo."""
+
+
+def open_call(archive, call_id, tool="shop/charge", max_epochs=2):
+    """Returns the fields by which an answer names the call."""
+    incarnation = len(archive.topics[NAMES[0]])
+    labels = {"conversation": "outage"}
+    archive.say(call(call_id=call_id, tool=tool, occurred_at_ms=archive.now_ms, max_epochs=max_epochs, labels=labels))
+    return {"call_id": call_id, "incarnation": incarnation}
+
+
+def fail_undo(archive, names, why, detail):
+    archive.say(compensation(2, Outcome.FAILED, event_id=remarks.event_id(why, "0" * 32, detail), **names))
+
+
+@pytest.fixture(scope="module")
+def archive():
+    archive = MemoryArchive()
+    archive.now_ms = wall_clock_ms() - 5 * HOUR_MS
+    for kind, (tool, calls, why, detail) in OUTAGE.items():
+        for number in range(calls):
+            names = open_call(archive, f"{kind}-{number}", tool)
+            archive.say(timeout(1, call_id=names["call_id"]))
+            fail_undo(archive, names, why, detail.format(number=number, name="z" * (number + 1)))
+        archive.now_ms += HOUR_MS // 2
+    for number in range(3):
+        archive.say(
+            result(1, Outcome.FAILURE, payload=b"no stock for %d" % number, **open_call(archive, f"no-{number}"))
+        )
+    return archive
+
+
+@pytest.fixture(scope="module")
+def live(archive):
+    with LogFollower(lambda: archive, DAY_MS) as follower:
+        follower.begin_counting()
+        until(lambda: follower.view().counts, "the counts")
+        yield follower
+
+
+@pytest.fixture
+def pages(live):
+    return Pages(live, "--log file:shop.epochfence")
+
+
+def rows_of(page, table):
+    """The HTML of each row in the body of the table with this class."""
+    return re.search(rf'class="[^"]*{table}".*?<tbody>(.*?)</tbody>', page, re.DOTALL)[1].split("<tr>")[1:]
+
+
+def text_of(page):
+    return " ".join(html.unescape(re.sub("<[^>]*>", " ", page)).split())
+
+
+def query_of(link):
+    return dict(parse_qsl(urlsplit(html.unescape(link)).query))
+
+
+def listed_ids(render, query):
+    """The calls on a page and on all pages to which `next` leads."""
+    page = render(query)
+    call_ids = [query_of(Parsed(row).of("a")[0]["href"])["id"] for row in rows_of(page, "lines")]
+    assert len(call_ids) <= 50
+    following = re.search(r'<a href="([^"]*)">next</a>', page)
+    return call_ids + (listed_ids(render, query_of(following[1])) if following else [])
+
+
+def ids_of(*kinds):
+    return [f"{kind}-{number}" for kind in kinds for number in range(OUTAGE[kind][1])]
+
+
+def test_each_cause_is_one_group_with_its_count_and_oldest_age(pages):
+    rows = [text_of(row).partition(" epochfence ")[0] for row in rows_of(pages.first({}), "causes")]
+    assert rows == [
+        "60 shop/charge 5 h e.g. the undo fails: RuntimeError: 503 for order 0",
+        "12 shop/ship 4 h e.g. the undo fails: KeyError: no customer z (one of 12 wordings)",
+        "5 shop/charge 4 h e.g. the undo fails: RuntimeError: account 0 is closed",
+        "3 shop/charge 3 h e.g. the undo was refused: order 0 has shipped",
+        "2 -it's mail 3 h e.g. timed out; the tool has no undo",
+    ]
+
+
+def test_the_command_and_the_link_of_a_group_select_its_calls_alone(pages, live):
+    for kind, row in zip(OUTAGE, rows_of(pages.first({}), "causes"), strict=True):
+        command = text_of(re.search("<code.*</code>", row)[0])
+        *start, option, key, log_option, log = shlex.split(command)
+        tool = OUTAGE[kind][0]
+        assert start in (["epochfence", "resolve", "--tool", tool], ["epochfence", "resolve", f"--tool={tool}"])
+        assert (option, log_option, log) == ("--cause", "--log", "file:shop.epochfence")
+        selected = [story.call_id for story in live.view().waiting if story.tool == tool and has_cause(story, key)]
+        assert selected == ids_of(kind)
+        query = query_of(Parsed(row).of("a")[0]["href"])
+        assert listed_ids(pages.waiting, query) == ids_of(kind)
+        assert command in text_of(pages.waiting(query))
+
+
+def test_the_pages_of_each_list_have_every_call_once(pages, archive):
+    escalated = ids_of(*OUTAGE)
+    assert listed_ids(pages.waiting, {}) == escalated
+    assert listed_ids(lambda query: pages.find(archive, query), {"outcome": "needs-a-person"}) == escalated[::-1]
+    in_conversation = listed_ids(lambda query: pages.conversation(archive, query), {"id": "outage"})
+    assert in_conversation == [*escalated, "no-0", "no-1", "no-2"]
+
+
+def test_a_line_has_the_uuid_that_finds_its_call(pages, archive):
+    uuid = uuid_of("down-0@0")
+    assert uuid in rows_of(pages.first({}), "lines")[0]
+    assert "down-0" in pages.find(archive, {"text": uuid.upper()})
+
+
+def test_a_link_still_works_after_its_calls_are_resolved(pages):
+    assert "51 to 82 of 82" in pages.waiting({"page": "9"})
+    assert "There are none" in pages.waiting({"tool": "shop/charge", "cause": "no-undo", "page": "2"})
+
+
+def test_other_problems_that_differ_by_an_id_are_one_row(pages):
+    assert [text_of(row) for row in rows_of(pages.first({}), "groups")] == [
+        "3 failed shop/charge no stock for # (example)"
+    ]
+
+
+def test_a_rolled_back_call_moves_to_the_group_of_its_newest_error():
+    archive = MemoryArchive()
+    archive.say(result(1, **open_call(archive, "7")))
+    undo = open_call(archive, "undo/7")
+    archive.say(timeout(1, call_id="undo/7"))
+    waiting = CallsNeedingAPerson(archive)
+    for error in ("ConnectError", "HTTPError"):
+        fail_undo(archive, undo, f"error: {error}", "")
+        waiting.refresh()
+        assert [cause_key(story) for story in waiting.stories] == [f"undo-failed-{error}"]
+
+
+def test_the_second_chart_shows_the_minutes_of_a_short_outage_in_a_busy_day():
+    buckets = {at_ms: Counter({State.DONE: 10_000}) for at_ms in range(0, DAY_MS, MINUTE_MS)}
+    for minute in range(12):
+        buckets[9 * HOUR_MS + minute * MINUTE_MS][State.NEEDS_A_PERSON] = 3
+    day, outage = time_charts(buckets, MINUTE_MS, 0, DAY_MS)
+    assert [tick.text for tick in day.ticks] == ["06:00", "12:00", "18:00"]
+    assert [outage.chart.bars[end].told for end in (0, -1)] == [
+        "1970-01-01 09:00:00.000 UTC: needs a person 3",
+        "1970-01-01 09:11:00.000 UTC: needs a person 3",
+    ]
+    (start,) = (tick for tick in outage.ticks if tick.text == "09:00")
+    assert start.percent == pytest.approx(100 * float(outage.chart.bars[0].boxes[0].x) / outage.chart.width, abs=1)
+
+
+def test_the_chart_goes_on_until_now_although_no_call_has_come_since():
+    (drawn,) = time_charts({0: Counter({State.DONE: 1})}, 1_000, 0, HOUR_MS)
+    assert drawn.chart.ends_ms == [0, HOUR_MS]
