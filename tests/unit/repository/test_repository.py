@@ -42,7 +42,7 @@ ARROWS = {
     "protocol": {"text"},  # only its conventions
     "wire": {"protocol", "errors", "system", "text"},
     "call_view": {"protocol", "errors"},
-    "stories": {"call_view", "protocol", "errors", "text"},
+    "stories": {"call_view", "protocol", "errors", "text", "wire"},
     "log": BELOW,
     "replay": {"log", *BELOW},
     "broker": {"log", *FOUNDATION},
