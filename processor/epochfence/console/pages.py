@@ -28,6 +28,8 @@ Query = Mapping[str, str]
 
 _FIRST_PAGE_LINES = 10
 _MAX_WHOLE_STORIES = 20
+_MAX_FOUND = 1_000
+"""A page of a search needs the stories of all pages before it."""
 _LIST_DEFAULTS: dict[str, Any] = {
     "is_search": False,
     "is_conversation": False,
@@ -100,14 +102,16 @@ class Pages:
             within = ALL_TIME
         if not text and wanted == Wanted() and not since:
             raise UsageError("give a text, or choose calls by tool, outcome or time")
-        most = page_number(query) * PAGE_SIZE
+        most = min(page_number(query) * PAGE_SIZE, _MAX_FOUND)
         result = find(archive, text, wanted, within, most=most, anywhere=bool(query.get("anywhere")))
         heading = f"Calls with {text}" if text else "Calls"
         values = {"asked": query, "is_search": True, "within_words": result.within_words}
         if result.calls <= PAGE_SIZE:
             return self._list(heading, result.stories, query, **values)
-        page = Page.nearest(page_number(query), result.calls)
-        notes = [f"{result.calls:,} calls, the newest first."]
+        page = Page.nearest(page_number(query), min(result.calls, _MAX_FOUND))
+        notes = ["The newest call comes first."]
+        if result.calls > page.total:
+            notes.append(f"These are the newest {page.total:,} of {result.calls:,} calls. `audit find` can print more.")
         return self._page(heading, result.stories[::-1][page.rows], notes, page=page, query=query, **values)
 
     def conversation(self, archive: Archive, query: Query) -> str:

@@ -135,6 +135,13 @@ def test_the_pages_of_each_list_have_every_call_once(pages, archive):
     assert in_conversation == [*escalated, "no-0", "no-1", "no-2"]
 
 
+def test_a_search_reads_no_more_stories_than_its_limit(pages, archive, monkeypatch):
+    monkeypatch.setattr("epochfence.console.pages._MAX_FOUND", 60)
+    page = pages.find(archive, {"outcome": "needs-a-person", "page": "999"})
+    assert "These are the newest 60 of 82 calls" in page
+    assert len(rows_of(page, "lines")) == 10
+
+
 def test_a_line_has_the_uuid_that_finds_its_call(pages, archive):
     uuid = uuid_of("down-0@0")
     assert uuid in rows_of(pages.first({}), "lines")[0]
