@@ -8,6 +8,7 @@ import pytest
 from epochfence.clients import connect
 from epochfence.errors import LogError
 from epochfence.settings import load_settings
+from tests.support.logs import builders
 from tests.support.servers.corner import Corner
 from tests.support.waiting import until
 
@@ -43,4 +44,22 @@ def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_r
             sent += more
             until(lambda sent=sent: corner.sealed() == sent, "all that was sent is decided")
         assert processor.stop() == 0, processor.excerpt()
+        asyncio.run(search())
+
+
+def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
+    calls = [builders.call(call_id=f"order-{number}") for number in range(200)]
+    reads = []
+
+    async def search():
+        async with connect(load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=prefix)) as connection:
+            records = connection._points._records
+            connection._points._records = lambda *place: reads.append(place) or records(*place)
+            assert await asyncio.gather(*(connection.tool_call(0, offset) for offset in range(200))) == calls
+            assert len(reads) < 10
+            with pytest.raises(LogError, match="is no ToolCall"):
+                await connection.tool_call(0, 200)
+
+    with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
+        corner.apply().send_all(calls)
         asyncio.run(search())

@@ -25,6 +25,7 @@ from epochfence.log.snapshots import FoundSnapshot, OpenWork, listed_work, newes
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import ToolCall
 from epochfence.settings import Settings
+from epochfence.system.bounded_dict import BoundedDict
 from epochfence.wire.codec import EventDecoder, OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.schemas import INPUT_TOPICS
@@ -38,6 +39,10 @@ _READ_ON = 60
 _PLACES = 2_000
 _NEAR = 1_000
 """The number of records before a decision that are searched first for the opening of its call."""
+_READ_AHEAD = 500
+_KEPT_AHEAD = 2_000
+_AHEAD_BYTES = 4_096
+"""A larger ToolCall is not kept, so those that were read ahead take at most 8 MB."""
 
 
 class _SeqAtOffset(NamedTuple):
@@ -74,6 +79,8 @@ class PointLookup:
         """One reader for each topic."""
         self._places: defaultdict[int, list[_SeqAtOffset]] = defaultdict(list)
         """The places that earlier searches have found in each partition, in their order."""
+        self._tool_calls_ahead: BoundedDict[tuple[int, int], CommittedRecord] = BoundedDict(_KEPT_AHEAD)
+        """(partition, offset) -> a record that came with the fetch of an earlier one."""
         self._decoder = OutputDecoder(lookup)
         self._tool_calls = EventDecoder("tool-calls", lookup)
 
@@ -204,13 +211,25 @@ class PointLookup:
         """The ToolCall at an offset. Raises LogError if there is none, and ClusterError like `decision`."""
         topic = self._facts.input_topics[INPUT_TOPICS.index("tool-calls")]
         with self._lock:
-            record = self._first(topic, partition, offset)
+            record = self._tool_calls_ahead.pop((partition, offset), None)
+            if record is None:
+                record = self._fetch_tool_calls(topic, partition, offset)
         event = None
         if record is not None and record.offset == offset:
             event = self._tool_calls(record.key, record.value)
         if not isinstance(event, ToolCall):
             raise LogError(f"{topic}[{partition}]@{offset} does not exist any more, or is no ToolCall")
         return event
+
+    def _fetch_tool_calls(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:
+        """As `_first`. It keeps the rest of the fetch, because the calls of an outage are undone together."""
+        with closing(self._records(topic, partition, offset)) as records:
+            first = next(records, None)
+            if first is not None:
+                for record in map(committed_record, self._readers[topic].take(_READ_AHEAD, 0)):
+                    if len(record.value or b"") <= _AHEAD_BYTES:
+                        self._tool_calls_ahead[partition, record.offset] = record
+        return first
 
     def before(self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
         """The decisions about the same call before `later`: from the opening, up to the first that is `enough`.
