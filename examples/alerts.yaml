@@ -1,5 +1,6 @@
-# Alert rules for Prometheus. Name this file under `rule_files`. Scrape the processors as the job `epochfence`, and the
-# publisher as `epochfence-publisher`.
+# Alert rules for Prometheus. Name this file under `rule_files`. Scrape the processors as the job `epochfence`, the
+# publisher as `epochfence-publisher`, and the agents as `epochfence-agents`.
+# Each `command` shows the cause. Run one with `curl` where Prometheus' targets can be reached.
 # docs/guides/operate.md says what to do about each alert.
 groups:
   - name: epochfence
@@ -40,7 +41,8 @@ groups:
         expr: sum by (job) (increase(epochfence_double_compensations_total[1h])) > 0
         labels: {severity: ticket}
         annotations:
-          summary: A compensator has answered twice for one key, so it is not idempotent.
+          summary: Two runs of an undo have answered OK for one key. Unless it is idempotent, it has undone too much.
+          description: An operator's `resolve --done` or `--keep` does not count as a run.
           command: epochfence audit report --since 1h --calls
 
       - alert: EpochfencePartitionStopped
@@ -49,30 +51,40 @@ groups:
         labels: {severity: page}
         annotations:
           summary: A partition is not decided any more, so its calls wait.
+          description: "http://{{ $labels.instance }}/ready and the processor's log say why it has halted."
           command: epochfence doctor
 
       - alert: EpochfenceLoopStopped
         expr: epochfence_loop_age_seconds > 60
         labels: {severity: page}
         annotations:
-          summary: A processor makes no progress.
-          command: epochfence doctor
+          summary: "The processor at {{ $labels.instance }} makes no progress."
+          command: curl -sS http://{{ $labels.instance }}/live
+
+      # A processor that is still restoring, or lacks an ACL, reports no lag.
+      - alert: EpochfenceProcessorNotReady
+        expr: epochfence_ready == 0 unless on (job, instance) epochfence_halted_partitions > 0
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: "The processor at {{ $labels.instance }} is not ready, so calls may wait."
+          command: curl -sS http://{{ $labels.instance }}/ready
 
       - alert: EpochfenceTransactionsAbort
         expr: increase(epochfence_aborted_transactions_total[5m]) > 10
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: A processor keeps repeating its transactions.
-          command: epochfence doctor
+          summary: "The processor at {{ $labels.instance }} keeps repeating its transactions."
+          command: curl -sS http://{{ $labels.instance }}/ready
 
-      # About a second of one worker's throughput. Lower it if you have little traffic.
+      # 50,000 records are about a second of one worker's throughput. The age notices a stall under light traffic.
       - alert: EpochfenceConsumerLag
-        expr: sum by (job) (epochfence_input_lag_records) > 50000
+        expr: sum by (job) (epochfence_input_lag_records) > 50000 or max by (job) (epochfence_input_lag_seconds) > 30
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: Events wait for their decisions, so every call is delayed.
+          summary: Events wait for their decisions, so calls are delayed.
           command: epochfence doctor
 
       # Without a processor, all other rules are silent.
@@ -110,18 +122,19 @@ groups:
         labels: {severity: page}
         annotations:
           summary: The topic outcomes is stale. See the publisher's /ready and its log.
-          command: epochfence doctor
+          command: curl -sS http://{{ $labels.instance }}/ready
 
       # The second half notices a pod that is gone, and stays silent if you run no publisher.
       - alert: EpochfencePublisherAway
         expr: >-
-          max by (job) (up{job="epochfence-publisher"}) == 0
-          or (count by (job) (last_over_time(epochfence_publisher_lag_seconds[1d]))
-          unless count by (job) (epochfence_publisher_lag_seconds))
+          topk by (job) (1, up{job="epochfence-publisher"}) == 0
+          or on (job) (topk by (job) (1, last_over_time(epochfence_publisher_lag_seconds[1d]))
+          unless on (job) epochfence_publisher_lag_seconds)
         for: 5m
         labels: {severity: page}
         annotations:
           summary: The publisher does not answer, so the topic outcomes may be stale.
+          command: curl -sS http://{{ $labels.instance }}/ready
 
   - name: epochfence-agents
     rules:
@@ -131,7 +144,20 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "A replica of {{ $labels.agent }} is not ready for fenced calls."
+          description: If the command finds nothing, the cause is in the replica. See `reason` in its `fence.health()`.
           command: epochfence doctor
+
+      # Without a replica, the other rules of this group are silent. The first half names each agent that was seen within
+      # a day, so leave out those that scale to zero. The second half lasts as long as their targets are listed.
+      - alert: EpochfenceAgentAway
+        expr: >-
+          (count by (job, agent) (last_over_time(epochfence_agent_ready[1d])) unless on (agent) epochfence_agent_ready)
+          or on (job) max by (job) (up{job="epochfence-agents"}) == 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "No replica of {{ or $labels.agent $labels.job }} answers, so its undos may not run."
+          command: epochfence audit find --outcome being-undone
 
       # An undo that hangs is escalated only after hours. Each replica reports the same value.
       - alert: EpochfenceUndoPending
@@ -139,4 +165,4 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "An undo of {{ $labels.tool }} in {{ $labels.agent }} has been pending for over 15 minutes."
-          command: epochfence table --standing
+          command: epochfence audit find --outcome being-undone

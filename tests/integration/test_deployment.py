@@ -20,18 +20,17 @@ from epochfence.clients import connect
 from epochfence.clients.confluent import SealedConsumer, consumer_config
 from epochfence.log.kafka.acls_by_role import Right
 from tests.support.processes import tutorial
+from tests.support.processes.alert_rules import ALERTS, RULES, program
 from tests.support.processes.status import asked, get, samples
 from tests.support.processes.verbs import ROOT, environment
 from tests.support.servers import secure
-from tests.support.servers.cluster import cannot, free_port_pair
+from tests.support.servers.cluster import free_port_pair
 from tests.support.servers.pods import WORKLOADS, Pod, config_maps_and_secrets
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 MONITORING = ROOT / "docker/monitoring"
-ALERTS = ROOT / "examples/alerts.yaml"
-RULES = {rule["alert"]: rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]}
 ONLY_IN_AN_INCIDENT = {"epochfence_calls_needing_a_person", "epochfence_open_transaction_seconds"}
 
 
@@ -62,10 +61,6 @@ def pods(broker, tmp_path_factory):
 def produce_as_the_readme(broker, call_id):
     program = tutorial.blocks(tutorial.README_ON_KAFKA, "python")[0].replace("order-7", call_id)
     subprocess.run([sys.executable, "-c", program], cwd=broker.folder("planner"), env=environment(), check=True)
-
-
-def program(name):
-    return shutil.which(name) or cannot(f"{name} is not installed")
 
 
 def test_the_processors_share_the_partitions(pods):
@@ -167,20 +162,3 @@ def test_each_query_of_the_dashboard_and_each_metric_of_the_alerts_has_data(brok
     with prometheus(ports, tmp_path) as has_data:
         asyncio.run(book_until_all_have_data(has_data))
     assert empty == set()
-
-
-@pytest.mark.parametrize(
-    ("lag_each_minute", "firing"),
-    [("2x20", []), ("2x16 90 150 2 2", []), ("0+60x20", ["Lag"]), ("2x5 stale", ["Away"]), ("_x20", [])],
-    ids=["healthy", "short outage", "stuck", "gone", "never run"],
-)
-def test_the_publishers_alerts(lag_each_minute, firing, tmp_path):
-    series = {"series": 'epochfence_publisher_lag_seconds{job="epochfence-publisher"}', "values": lag_each_minute}
-    check = {
-        "expr": 'count by (alertname) (ALERTS{alertstate="firing", alertname=~"EpochfencePublisher.*"})',
-        "eval_time": "18m",
-        "exp_samples": [{"labels": f'{{alertname="EpochfencePublisher{name}"}}', "value": 1} for name in firing],
-    }
-    case = {"interval": "1m", "input_series": [series], "promql_expr_test": [check]}
-    (tmp_path / "case.yaml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": [case]}))
-    subprocess.run([program("promtool"), "test", "rules", tmp_path / "case.yaml"], check=True)

@@ -169,6 +169,7 @@ def test_lag_is_told_to_the_last_stable_offset_and_the_age_of_the_oldest_open_ep
     corner.wait_decided(3, processor)
 
     until(lambda: set(lag().values()) == {0.0}, "no lag is left")
+    assert set(samples(port)["epochfence_input_lag_seconds"].values()) == {0.0}, "a commit marker does not wait"
     assert processor.stop() == 0
 
 

@@ -262,10 +262,10 @@ def test_a_files_processor_serves_every_metric_that_the_alert_rules_ask_for(fold
     group, *_ = yaml.safe_load((ROOT / "examples" / "alerts.yaml").read_text("utf-8"))["groups"]
     for rule in group["rules"]:
         asked = re.findall(r'(epochfence_\w+)(?:{(\w+)="(\w+)"})?', rule["expr"])
-        grouped = set(re.findall(r"\$labels\.(\w+)", rule["annotations"]["summary"]))
+        grouped = set(re.findall(r"\$labels\.(\w+)", rule["annotations"]["summary"])) - {"instance"}
         assert asked
         for name, label, value in asked:
-            if name == "epochfence_input_lag_records":
+            if name.startswith("epochfence_input_lag_"):
                 continue  # a file has no lag: see tests/integration/test_metrics.py
             fitting = [one for one in samples if one.name == name and grouped <= one.labels.keys()]
             assert [one for one in fitting if one.labels.get(label, "") == value], rule["alert"]

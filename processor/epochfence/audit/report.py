@@ -21,6 +21,7 @@ from epochfence.audit.escalated_calls import tools_without_undo
 from epochfence.audit.outcome_counts import Group, Overview
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.call_view import CallView, State
+from epochfence.call_view.repeated_undos import RepeatedUndos
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_about_ledger
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Status, Verdict
@@ -598,6 +599,7 @@ class _Tally:
         self._report = report
         self._calls: dict[str, _CallInRange] = {}
         self._naive = LastWriter()
+        self._undos = RepeatedUndos()
         self._orphans: dict[_Key, Noted] = {}
         self._doubles: dict[_Key, Noted] = {}
         self._ghosts: dict[_Key, Noted] = {}
@@ -631,7 +633,7 @@ class _Tally:
             call = self._name(followed.view)
         if decision.orphaned_effect:
             _note(self._orphans, call, decided)
-        if decision.reason is Reason.DOUBLE_COMPENSATION:
+        if self._undos.take(decision):
             _note(self._doubles, call, decided)
         if decision.event is EventType.RESULT and decision.reason is Reason.STALE_EPOCH:
             self._note_late(call, followed, decision)

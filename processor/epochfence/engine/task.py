@@ -9,8 +9,9 @@ a series of transactions:
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from epochfence.call_view.repeated_undos import RepeatedUndos
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.closed_calls_on_disk import ClosedStore
 from epochfence.engine.fused.path import KNOWN_RULES, Answered, FusedPath
@@ -38,6 +39,9 @@ from epochfence.wire.codec import (
     undecodable_call_id,
 )
 from epochfence.wire.routing import lies_in
+from epochfence.wire.schemas import INPUT_TOPICS
+
+_COMPENSATIONS: Final[int] = INPUT_TOPICS.index("compensations")
 
 
 class CommitResult(NamedTuple):
@@ -53,6 +57,8 @@ class CommitResult(NamedTuple):
     """An item for each decision that has ended a doubt."""
     rejected: dict[RejectionKind, int]
     """How many inputs of misconfigured senders it has rejected."""
+    repeated_undos: int = 0
+    """How many of its decisions show that an undo ran twice."""
 
 
 @dataclass(slots=True)
@@ -136,6 +142,8 @@ class PartitionTask:
         self._fell_back = 0
         self._doubts_ended: list[DoubtEnd] = []
         self._rejected: dict[RejectionKind, int] = {}
+        self._undos = RepeatedUndos()
+        self._repeated_undos = 0
         self.blocked_by: ClusterError | None = None
         """Why the next record cannot be decided yet, or None."""
         self.calls = state.calls
@@ -220,7 +228,8 @@ class PartitionTask:
         """Returns False if the record must wait for its schema."""
         key, value = record.key, record.value
         if self._fused is not None and key is not None and value is not None:
-            body = self._fused.decide(record, key, value)
+            needs_fold = record.input == _COMPENSATIONS and self._undos.may_need(key, value)
+            body = None if needs_fold else self._fused.decide(record, key, value)
             if body is not None:
                 self._add_input(record)
                 self._add_decision(key, body, tail, sink)
@@ -248,6 +257,8 @@ class PartitionTask:
             count_rejections(self._rejected, rejection_kind(decision.reason, at.topic, event))
         if doubt_end := doubt_end_of(decision):
             self._doubts_ended.append(doubt_end)
+        if record.input == _COMPENSATIONS and self._undos.take(decision):
+            self._repeated_undos += 1
         if decision.call_seq or not is_about_ledger(decision):
             answered = decision.verdict, decision.reason, decision.orphaned_effect
             self._decided[answered] = self._decided.get(answered, 0) + 1
@@ -358,7 +369,9 @@ class PartitionTask:
             self._table_seq, self._bytes = self.seq, 0
         elif self._sealed is not None:
             self._lag.add(self._changes)
-        committed = CommitResult(self._ended, self._decided, self._fell_back, self._doubts_ended, self._rejected)
+        committed = CommitResult(
+            self._ended, self._decided, self._fell_back, self._doubts_ended, self._rejected, self._repeated_undos
+        )
         self._begin_transaction()
         if self._sealed is not None:
             self._stored.commit()  # before the partition drops closed calls from memory
@@ -392,6 +405,7 @@ class PartitionTask:
         self._fell_back = 0
         self._doubts_ended = []
         self._rejected = {}
+        self._repeated_undos = 0
         if self._fused is not None:
             self._fused.move_counts_to({})  # an error may have interrupted `decide`
 

@@ -42,7 +42,7 @@ def mermaid(text: str) -> str:
 # ---- sentences --------------------------------------------------------------------------------------------------
 
 
-_BROKEN_KEY = "the compensator ran twice for one key. It is not idempotent."
+_BROKEN_KEY = "it is the second OK for one key: an operator has answered too, or the undo ran twice."
 
 SENTENCES: dict[tuple[Verdict, Reason], str] = {
     (Verdict.OPEN, Reason.NONE): "Opened: epoch {live} is live, and the tool may run.",

@@ -19,9 +19,10 @@ from prometheus_client.registry import Collector
 from epochfence import __version__
 from epochfence.engine.process.call_counts import TOOLS, CallCounts
 from epochfence.engine.process.health import Health
+from epochfence.engine.process.input_lag import InputLag
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.protocol.conventions.finishing import DoubtEnd
-from epochfence.protocol.vocabulary import RULES_VERSION, Reason
+from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
@@ -86,6 +87,7 @@ class Metrics(Collector):
         self._looks: dict[int, _Look] = {}
         self._decided_to: dict[Place, int] = {}
         self._stable: dict[Place, tuple[int, float]] = {}
+        self._lags: dict[Place, InputLag] = {}
         self._restore: dict[int, float] = {}
         self._next_look_at = 0.0
         self._registry = CollectorRegistry()
@@ -152,7 +154,7 @@ class Metrics(Collector):
             for (verdict, reason, orphaned_effect), count in committed.decided.items():
                 self._decided[verdict, reason] += count
                 self._orphaned_effects += count if orphaned_effect else 0
-                self._double_compensations += count if reason is Reason.DOUBLE_COMPENSATION else 0
+            self._double_compensations += committed.repeated_undos
         self.health.committed()
         counts = self._counts_of.get(number)
         if counts is not None:
@@ -220,6 +222,9 @@ class Metrics(Collector):
         now_s = time.monotonic()
         with self._lock:
             self._stable = {place: (offset, now_s) for place, offset in offsets.items()}
+            self._lags = {place: self._lags.get(place) or InputLag() for place in offsets}
+            for place, offset in offsets.items():
+                self._lags[place].note_end(offset, self._decided_to.get(place, 0), now_s)
 
     # ---- answers for the server -----------------------------------------------------------------------------------
 
@@ -240,6 +245,7 @@ class Metrics(Collector):
             yield from self._partition_gauges()
             yield from self._lag()
             yield from self._open_transactions()
+        yield GaugeMetricFamily("epochfence_ready", "1 if /ready answers 200, otherwise 0.", self.health.ready().good)
         halted = self.health.halted_partitions
         text = "Partitions that this worker no longer decides."
         yield GaugeMetricFamily("epochfence_halted_partitions", text, sum(halted.values()))
@@ -339,12 +345,18 @@ class Metrics(Collector):
             "Offsets from the last decided record to the last stable offset. Absent if the cluster does not answer.",
             labels=("topic", "partition"),
         )
+        age = GaugeMetricFamily(
+            "epochfence_input_lag_seconds",
+            "How long the oldest undecided record has waited, at least. Absent if the cluster does not answer.",
+            labels=("topic", "partition"),
+        )
         now_s = time.monotonic()
         for (topic, number), decided_to in sorted(self._decided_to.items()):
             offset, asked_at_s = self._stable.get((topic, number), (0, float("-inf")))
             if now_s - asked_at_s <= LAG_IS_OLD_S:
                 lag.add_metric([topic, str(number)], max(0, offset - decided_to))
-        yield lag
+                age.add_metric([topic, str(number)], self._lags[topic, number].age_s(decided_to, now_s))
+        yield from (lag, age)
 
 
 def _gauge(name: str, text: str) -> GaugeMetricFamily:

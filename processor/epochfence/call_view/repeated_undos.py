@@ -1,0 +1,65 @@
+"""Tells an undo that ran twice from the other causes of the reason DOUBLE_COMPENSATION.
+
+The fold gives that reason to each OK whose execution is not the first one under its key. But an operator and a fence
+also send an OK to close a call, and they run no undo:
+
+| the first OK | a later OK of an operator | a later OK of an undo              |
+|--------------|---------------------------|------------------------------------|
+| an undo's    | no repetition             | a repetition                       |
+| any other    | no repetition             | a repetition from the second undo  |
+"""
+
+from typing import NamedTuple
+
+from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
+from epochfence.protocol.conventions.remarks import Why, remark_of
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
+from epochfence.system.bounded_dict import BoundedDict
+
+_MAX_CALLS = 10_000
+_BY_HAND = Why.BY_HAND.encode()
+_KEPT = KEPT_EXECUTION_ID.encode()
+
+
+class _ClosedWithoutUndo(NamedTuple):
+    incarnation: int | None
+    first_undo: str | None = None
+    """The execution_id of the first undo that has answered since."""
+
+
+class RepeatedUndos:
+    """Follows the OKs of one partition. Taking a decision again, as after an abort, gives the same answer."""
+
+    def __init__(self) -> None:
+        self._closed: BoundedDict[bytes, _ClosedWithoutUndo] = BoundedDict(_MAX_CALLS)
+
+    def may_need(self, key: bytes, value: bytes) -> bool:
+        """Whether `take` may need the decision about this encoded Compensation, even if it is the call's first OK."""
+        return key in self._closed or _BY_HAND in value or _KEPT in value
+
+    def take(self, decision: Decision) -> bool:
+        """Take the next decision, and return whether it shows that an undo has run again."""
+        if decision.outcome is not Outcome.OK:
+            return False
+        key = decision.call_id.encode()
+        is_double = decision.reason is Reason.DOUBLE_COMPENSATION
+        if not _is_from_undo(decision):
+            if not is_double:
+                self._closed[key] = _ClosedWithoutUndo(decision.incarnation)
+            return False
+        if not is_double:
+            if decision.verdict is not Verdict.REJECT:  # the first OK under a new key, after a late effect
+                self._closed.pop(key, None)
+            return False
+        closed = self._closed.get(key)
+        if closed is None or closed.incarnation != decision.incarnation:
+            return True
+        if closed.first_undo is None:
+            self._closed[key] = closed._replace(first_undo=decision.execution_id)
+            return False
+        return closed.first_undo != decision.execution_id
+
+
+def _is_from_undo(ok: Decision) -> bool:
+    return ok.execution_id != KEPT_EXECUTION_ID and remark_of(ok.input.event_id).why != Why.BY_HAND

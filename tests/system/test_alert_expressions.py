@@ -1,0 +1,75 @@
+"""When the alert rules fire and when they stay silent. tests/integration/test_alerts.py stages their causes."""
+
+import pytest
+
+from tests.support.processes.alert_rules import assert_alerts
+
+PROCESSOR = 'job="epochfence", instance="processor"'
+
+
+def lag(records, seconds, partition=0):
+    labels = f'{PROCESSOR}, partition="{partition}"'
+    return {
+        f"epochfence_input_lag_records{{{labels}}}": records,
+        f"epochfence_input_lag_seconds{{{labels}}}": seconds,
+    }
+
+
+def processor(ready, halted="0x20"):
+    return {f"epochfence_ready{{{PROCESSOR}}}": ready, f"epochfence_halted_partitions{{{PROCESSOR}}}": halted}
+
+
+def replica(ready, instance="a", agent="shop"):
+    return {f'epochfence_agent_ready{{job="epochfence-agents", instance="{instance}", agent="{agent}"}}': ready}
+
+
+def publisher(lag_s, instance="a"):
+    return {f'epochfence_publisher_lag_seconds{{job="epochfence-publisher", instance="{instance}"}}': lag_s}
+
+
+def target(job, up, instance="a"):
+    return {f'up{{job="epochfence-{job}", instance="{instance}"}}': up}
+
+
+CASES = {
+    "a busy processor": (lag("9000x20", "1x20"), []),
+    "a backlog": (lag("60000x20", "2x20"), ["ConsumerLag"]),
+    "one record is stuck, and another partition flows": (
+        lag("1x20", "0+60x20") | lag("90x20", "0x20", 1),
+        ["ConsumerLag"],
+    ),
+    "a short stall": (lag("0x14 1 1 1 0 0", "0x14 40 100 160 0 0"), []),
+    "a restore of five minutes": (processor("1x13 0x5"), []),
+    "a restore without end": (processor("0x20"), ["ProcessorNotReady"]),
+    "a halted partition pages once": (processor("0x20", halted="1x20"), ["PartitionStopped"]),
+    "a rolling deploy": (replica("1x5 stale") | replica("_x5 0 1x15", "b"), []),
+    "one of two replicas is down": (
+        replica("1x5 stale") | target("agents", "1x5 0x15") | replica("1x20", "b") | target("agents", "1x20", "b"),
+        [],
+    ),
+    "a replica that was deleted while it started": (replica("1x20") | replica("_x10 0x3 stale", "b"), []),
+    "a restart of the only replica": (replica("1x14 stale _ 0 1x5"), []),
+    "all replicas are gone": (replica("1x5 stale") | replica("1x7 stale", "b"), ["AgentAway"]),
+    "one of two agents is gone": (replica("1x5 stale") | replica("1x20", "b", "billing"), ["AgentAway"]),
+    "no replica has ever answered": (target("agents", "0x20"), ["AgentAway"]),
+    "no agent and no publisher is run": ({}, []),
+    "a healthy publisher": (publisher("2x20"), []),
+    "a short outage of the publisher": (publisher("2x16 90 150 2 2"), []),
+    "a stuck publisher": (publisher("0+60x20"), ["PublisherLag"]),
+    "the publisher is gone": (publisher("2x5 stale"), ["PublisherAway"]),
+    "the publisher has never answered": (target("publisher", "0x20"), ["PublisherAway"]),
+    "the publisher has moved": (
+        publisher("9x5 stale")
+        | target("publisher", "1x5 0x15")
+        | publisher("2x20", "b")
+        | target("publisher", "1x20", "b"),
+        [],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_alerts_after_18_minutes(name, tmp_path):
+    series, firing = CASES[name]
+    running = {f"epochfence_build_info{{{PROCESSOR}}}": "1x20"}
+    assert_alerts(tmp_path, running | series, {18: [f"Epochfence{alert}" for alert in firing]})
