@@ -91,7 +91,7 @@ services:
 
   publisher:
     <<: *epochfence
-    command: [publish, --state, /var/lib/epochfence/publisher.db, --metrics-address, "0.0.0.0:9464"]
+    command: [publish, --decisions, --state, /var/lib/epochfence/publisher.db, --metrics-address, "0.0.0.0:9464"]
     restart: on-failure
     volumes:
       - publisher-state:/var/lib/epochfence

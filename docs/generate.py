@@ -96,8 +96,11 @@ def rights_cells(role: Role) -> list[str]:
         if operation != "DESCRIBE"
     }
     reads, writes = named.pop("READ", "–"), named.pop("WRITE", "–")
-    on_all = [f"{', '.join(named)} on {next(iter(named.values()))}"] if named else []
-    return [f"`{role}`", ROLES[role], reads, writes, "; ".join([*on_all, *others]) or "–"]
+    operations: dict[str, list[str]] = {}
+    for operation, names in named.items():
+        operations.setdefault(names, []).append(operation)
+    on_topics = [f"{', '.join(same)} on {names}" for names, same in operations.items()]
+    return [f"`{role}`", ROLES[role], reads, writes, "; ".join([*on_topics, *others]) or "–"]
 
 
 def settings_table() -> str:

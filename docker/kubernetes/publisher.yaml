@@ -24,7 +24,7 @@ spec:
       containers:
         - name: publisher
           image: epochfence
-          args: [publish, --state, /var/lib/epochfence/publisher.db, --metrics-address, "0.0.0.0:9464"]
+          args: [publish, --decisions, --state, /var/lib/epochfence/publisher.db, --metrics-address, "0.0.0.0:9464"]
           env:
             - name: EPOCHFENCE_CONFIG
               value: /etc/epochfence/epochfence.toml

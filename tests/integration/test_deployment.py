@@ -73,14 +73,16 @@ def test_each_group_of_the_manual_reads_and_commits_with_the_printed_acls(broker
     groups = set(re.findall(r'(?:consumer_config\("|console-consumer .*--group )([\w.-]+)', manual))
     assert len(groups) >= 6
     for group in groups:
-        settings = broker.settings("consumer" if "outcomes" in group else "reader")
+        topic = group.rpartition(".")[0]
+        role = {"epochfence.outcomes": "consumer", "epochfence.published-decisions": "decision-consumer"}.get(topic)
+        settings = broker.settings(role or "reader")
         with closing(Consumer(consumer_config(group, settings))) as consumer:
-            if "outcomes" in group:
-                consumer.subscribe(["epochfence.outcomes"])
+            if role:
+                consumer.subscribe([topic])
                 message = consumer.poll(60)
                 assert message.error() is None
                 assert consumer.commit(message, asynchronous=False)[0].error is None
-                assert list(consumer.list_topics(timeout=30).topics) == ["epochfence.outcomes"]
+                assert list(consumer.list_topics(timeout=30).topics) == [topic]
             else:
                 decisions = SealedConsumer(consumer, settings)
                 assert decisions.poll(60)

@@ -1,4 +1,4 @@
-"""The Kafka lines of the README and the quickstart run as they stand, apart from the topic prefix."""
+"""The Kafka lines of the README and the quickstart run as they stand, apart from the prefix and the address."""
 
 import subprocess
 
@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, command_line, environment
+from tests.support.servers import kafka_tools
 from tests.support.servers.fenced import fence
 from tests.support.waiting import until
 
@@ -21,9 +22,9 @@ def pipeline(cluster, tmp_path):
         variables = (
             environment() | log.variables | {"XDG_STATE_HOME": str(tmp_path), "EPOCHFENCE_TEST_CLUSTER": "given"}
         )
-        with subprocess.Popen(command_line("publish"), env=variables) as publisher:
+        with subprocess.Popen(command_line("publish", "--decisions"), env=variables) as publisher:
             try:
-                until(lambda: any(tmp_path.glob("epochfence/publish/*.db")), "the publisher has its topic", 90)
+                until(lambda: any(tmp_path.glob("epochfence/publish/*.db")), "the publisher has its topics", 90)
                 yield log.corner.prefix, variables
             finally:
                 publisher.kill()
@@ -34,7 +35,10 @@ def test_the_quickstart(pipeline, tmp_path):
     for program in tutorial.blocks(QUICKSTART, "python"):
         name = program.splitlines()[0].removeprefix("# ")
         (tmp_path / name).write_text(tutorial.with_prefix(program, prefix), "utf-8")
-    assert tutorial.type_commands(QUICKSTART, tmp_path, variables) == 7
+    page = QUICKSTART.replace("--topic epochfence.", f"--topic {prefix}")
+    page = page.replace("127.0.0.1:9092", variables["EPOCHFENCE_BOOTSTRAP_SERVERS"])
+    programs = {"kafka-console-consumer": kafka_tools.console_consumer()}
+    assert tutorial.type_commands(page, tmp_path, variables, programs) == 8
 
 
 def test_each_step_of_the_readme_shows_something(pipeline, tmp_path):

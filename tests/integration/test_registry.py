@@ -136,7 +136,7 @@ def test_a_stop_ends_the_wait(
     assert "s3cret" not in str(raised.value)
 
 
-def test_confluents_deserializer_reads_published_outcomes(server, cluster, prefix, tmp_path):
+def test_confluents_deserializer_reads_published_outcomes_and_decisions(server, cluster, prefix, tmp_path):
     (tmp_path / "publish.toml").write_text(f'schema_registry_url = "{server.url}"')
     with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
         corner.apply().processor().start()
@@ -144,10 +144,18 @@ def test_confluents_deserializer_reads_published_outcomes(server, cluster, prefi
         corner.wait_decided(1)
         corner.send(builders.result(1))
         corner.wait_decided(2)
-        options = ["--format", "avro", "--answers", "--once", "--state", str(tmp_path / "publish.db")]
-        done = run_verb("publish", *options, "--config", str(tmp_path / "publish.toml"), *where(cluster, prefix))
-        assert done.stdout == b"published 1 record\n", done.stderr
+        options = ["--answers", "--decisions", "--bodies", "--once", "--state", str(tmp_path / "publish.db")]
+        options += ["--config", str(tmp_path / "publish.toml"), *where(cluster, prefix)]
+        done = run_verb("publish", "--format", "avro", *options)
+        assert done.stdout == b"published 3 records\n", done.stderr
+        refused = run_verb("publish", "--format", "json", *options)
+        assert (refused.returncode, b"use --format avro" in refused.stderr) == (2, True)
         ((record,),) = corner.read("outcomes")
+        (decisions,) = corner.read("published-decisions")
     deserialize = AvroDeserializer(SchemaRegistryClient({"url": server.url}))
     read = deserialize(record.value, SerializationContext(f"{prefix}outcomes", MessageField.VALUE))
     assert read.items() >= {"outcome": "done", "labels": {"order": "4711"}, "answer": '"seat 12 held"'}.items()
+    context = SerializationContext(f"{prefix}published-decisions", MessageField.VALUE)
+    opened, committed = (deserialize(decision.value, context) for decision in decisions)
+    assert opened.items() >= {"partition": 0, "seq": 1, "verdict": "OPEN", "arguments": "seat 12"}.items()
+    assert committed.items() >= {"partition": 0, "seq": 2, "verdict": "COMMIT", "payload": "seat 12 held"}.items()

@@ -313,7 +313,7 @@ def test_each_role_does_its_work_with_its_rights(
     (note,) = json.loads(good("operator", "doctor", "--json"))["findings"]
     assert "transaction.partition.verification.enable is not known" in note["sentence"]
     good("admin", "topics", "check")
-    published = topics.verb("publisher", "publish", "--once", "--state", str(tmp_path / "publish.db"))
+    published = topics.verb("publisher", "publish", "--decisions", "--once", "--state", str(tmp_path / "publish.db"))
     assert (published.returncode, "published 0" in published.stdout) == (0, False), published.stderr
     assert processor.stop() == 0
     good("auditor", "audit", "verify")
@@ -383,11 +383,10 @@ async def open_a_fence(connection: Any) -> None:
         pass
 
 
-def begin_to_publish(settings: Settings) -> None:
+def begin_to_publish(settings: Settings, *, decisions: bool = True) -> None:
     with TemporaryDirectory() as folder:
-        publish(
-            settings, find_cluster(settings), PublisherOptions(state_folder=Path(folder), follow=False), lambda: False
-        )
+        options = PublisherOptions(state_folder=Path(folder), follow=False, decisions=decisions)
+        publish(settings, find_cluster(settings), options, lambda: False)
 
 
 def begin_to_decide(settings: Settings) -> None:
@@ -461,6 +460,11 @@ def test_without_any_right_something_fails_and_names_it(topics: SecureBroker) ->
             else:
                 wrong.append(f"{role} without {right}: nothing failed")
     assert not wrong, "\n".join(wrong)
+
+
+def test_outcomes_need_no_acl_on_published_decisions(topics: SecureBroker) -> None:
+    with topics.without("publisher", on("published-decisions", "READ")):
+        begin_to_publish(topics.settings("publisher"), decisions=False)
 
 
 async def open_a_call(connection: Any) -> None:

@@ -1,4 +1,4 @@
-"""`epochfence publish`: writes the outcome of each call to a topic that any tool for Kafka can read."""
+"""`epochfence publish`: writes outcomes and decisions to topics that any tool for Kafka can read."""
 
 import os
 from enum import StrEnum
@@ -9,6 +9,7 @@ import typer
 
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.engine.process.supervisor import StopFlag
+from epochfence.errors import UsageError
 from epochfence.log.choice import find_cluster
 from epochfence.logger import configure_logs
 from epochfence.operations.publishing import publisher
@@ -25,7 +26,7 @@ class RecordFormat(StrEnum):
 
 def register(app: typer.Typer) -> None:
     """Add the subcommand to the command line."""
-    app.command("publish", epilog="Example: epochfence publish --answers")(publish)
+    app.command("publish", epilog="Example: epochfence publish --decisions")(publish)
 
 
 def publish(
@@ -37,12 +38,21 @@ def publish(
             help="json: plain JSON. avro: Avro in the framing of the registry that `schema_registry_url` names.",
         ),
     ] = RecordFormat.JSON,
-    answers: Annotated[bool, typer.Option("--answers", help="Also publish the answers of the tools.")] = False,
+    answers: Annotated[bool, typer.Option("--answers", help="Include the answers of the tools in outcomes.")] = False,
+    decisions: Annotated[
+        bool, typer.Option("--decisions", help="Also write each decision to the topic `published-decisions`.")
+    ] = False,
+    bodies: Annotated[
+        bool, typer.Option("--bodies", help="With --decisions: include arguments, payloads, error messages and notes.")
+    ] = False,
+    no_outcomes: Annotated[
+        bool, typer.Option("--no-outcomes", help="With --decisions: do not write the topic `outcomes`.")
+    ] = False,
     state: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="State file. Default: a file in ~/.local/state/epochfence/publish.",
+            help="State file. --decisions adds FILE.decisions. Default: a file in ~/.local/state/epochfence/publish.",
         ),
     ] = None,
     once: Annotated[bool, typer.Option("--once", help="Exit after catching up with the log.")] = False,
@@ -59,8 +69,14 @@ def publish(
     """Write a record to the topic `outcomes` for each call that has ended or changed, until SIGTERM or Ctrl-C.
 
     Records are keyed by call_id, and the latest one is the call's current outcome. Delivery is at least once, and
-    resumes after a crash. The topic is created if missing.
+    resumes after a crash. Missing topics are created.
     """
+    if bodies and not decisions:
+        raise UsageError("--bodies needs --decisions. For the answers in outcomes, use --answers")
+    if no_outcomes and not decisions:
+        raise UsageError("--no-outcomes leaves nothing to publish: add --decisions")
+    if no_outcomes and answers:
+        raise UsageError("--answers is for outcomes, so it does not work with --no-outcomes. Use --bodies")
     configure_logs()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix, metrics_address=metrics_address)
     # Without the option, the setting names the port of a processor, which may share the file and the machine.
@@ -76,6 +92,9 @@ def publish(
         state_folder=folder,
         follow=not once,
         metrics_address=metrics_address,
+        outcomes=not no_outcomes,
+        decisions=decisions,
+        with_bodies=bodies,
     )
     written = publisher.publish(settings, find_cluster(settings), options, StopFlag())
     typer.echo(f"published {written:,} record{'' if written == 1 else 's'}")

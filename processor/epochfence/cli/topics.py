@@ -153,6 +153,9 @@ def print_topics(
     ] = 4,
     replication: Annotated[int, typer.Option(min=1, max=100, metavar="N", help="Replication factor.")] = 3,
     outcomes: Annotated[bool, typer.Option("--outcomes", help="Also print the topic of `epochfence publish`.")] = False,
+    decisions: Annotated[
+        bool, typer.Option("--decisions", help="Also print the topic of `epochfence publish --decisions`.")
+    ] = False,
     strimzi_cluster: Annotated[
         str, typer.Option(metavar="NAME", help="With --for strimzi: name of the Kafka cluster resource.")
     ] = "my-cluster",
@@ -167,7 +170,7 @@ def print_topics(
     The limits on a record follow from the setting `max_body_bytes`. The settings in `skip_topic_settings` are left out.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    wanted = wanted_topics(settings, partitions, replication, outcomes=outcomes)
+    wanted = wanted_topics(settings, partitions, replication, outcomes=outcomes, decisions=decisions)
     if tool is TopicTool.STRIMZI:
         typer.echo(as_strimzi_topics(wanted, strimzi_cluster), nl=False)
     elif tool is TopicTool.TERRAFORM:

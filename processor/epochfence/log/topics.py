@@ -9,7 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from epochfence.errors import UsageError
 from epochfence.log.interface import BESIDE_BODIES_BYTES, INPUT_MESSAGE_MAX_BYTES, decision_message_bytes
-from epochfence.wire.data_files import outcomes_topic_text, topic_texts
+from epochfence.wire.data_files import outcomes_topic_text, published_decisions_topic_text, topic_texts
 from epochfence.wire.schemas import INPUT_TOPICS
 
 __all__ = [
@@ -29,6 +29,7 @@ DECISIONS = "decisions"
 EPOCH_TABLE = "epoch-table"
 SCHEMAS = "schemas"
 OUTCOMES = "outcomes"
+PUBLISHED_DECISIONS = "published-decisions"
 CALL_TOPICS = (*INPUT_TOPICS, DECISIONS, EPOCH_TABLE)
 """The six topics keyed by call. Each has at least the pinned number of partitions."""
 
@@ -41,6 +42,7 @@ Role = Literal[
     "compensator",
     "reader",
     "consumer",
+    "decision-consumer",
     "auditor",
     "operator",
     "repair",
@@ -105,6 +107,12 @@ def load_topic_specs() -> dict[str, TopicSpec]:
 def outcomes_spec() -> TopicSpec:
     """The topic of `epochfence publish`. The processor does not need it."""
     return TopicSpec.model_validate(yaml.safe_load(outcomes_topic_text()))
+
+
+@cache
+def published_decisions_spec() -> TopicSpec:
+    """The topic of `epochfence publish --decisions`."""
+    return TopicSpec.model_validate(yaml.safe_load(published_decisions_topic_text()))
 
 
 def topic_name(prefix: str, name: str) -> str:

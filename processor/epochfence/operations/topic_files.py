@@ -11,7 +11,7 @@ import yaml
 
 from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import refuse_two_copies
-from epochfence.log.topics import SCHEMAS, load_topic_specs, outcomes_spec, topic_name
+from epochfence.log.topics import SCHEMAS, load_topic_specs, outcomes_spec, published_decisions_spec, topic_name
 from epochfence.settings import Settings
 
 _KUBERNETES_NAME = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
@@ -27,10 +27,17 @@ class WantedTopic(NamedTuple):
     config: dict[str, str]
 
 
-def wanted_topics(settings: Settings, partitions: int, replication: int, *, outcomes: bool) -> list[WantedTopic]:
+def wanted_topics(
+    settings: Settings, partitions: int, replication: int, *, outcomes: bool, decisions: bool = False
+) -> list[WantedTopic]:
     """The topics for these settings. Raises UsageError for a wrong setting or number."""
     refuse_two_copies(replication)
     needs = TopicNeeds.of(settings)
+    specs = list(load_topic_specs().values())
+    if outcomes:
+        specs.append(outcomes_spec())
+    if decisions:
+        specs.append(published_decisions_spec())
     return [
         WantedTopic(
             topic_name(settings.topic_prefix, spec.name),
@@ -39,7 +46,7 @@ def wanted_topics(settings: Settings, partitions: int, replication: int, *, outc
             replication,
             needs.to_set(spec, replication, is_frugal=True),
         )
-        for spec in (*load_topic_specs().values(), *([outcomes_spec()] if outcomes else []))
+        for spec in specs
     ]
 
 

@@ -74,6 +74,16 @@ def outcome_schema_text() -> str:
     return _folder("schemas/published").joinpath("outcome" + _SCHEMA_SUFFIX).read_text("utf-8")
 
 
+def published_decisions_topic_text() -> str:
+    """The YAML text of the topic of `epochfence publish --decisions`."""
+    return _folder("topics/optional").joinpath("published-decisions" + _TOPIC_SUFFIX).read_text("utf-8")
+
+
+def published_decision_schema_text() -> str:
+    """The JSON text of the schema of its records."""
+    return _folder("schemas/published").joinpath("decision" + _SCHEMA_SUFFIX).read_text("utf-8")
+
+
 def _names(folder: str, suffix: str) -> tuple[str, ...]:
     entries = (entry.name for entry in _folder(folder).iterdir())
     return tuple(sorted(name.removesuffix(suffix) for name in entries if name.endswith(suffix)))

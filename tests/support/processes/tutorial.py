@@ -44,15 +44,19 @@ def save_programs(folder):
         (folder / program.splitlines()[0].removeprefix("# ")).write_text(program, "utf-8")
 
 
-def type_commands(text, folder, variables):
-    """Run each line after `$ `. In its output, `…` stands for any text. Returns the number of programs that ran."""
+def type_commands(text, folder, variables, programs=None):
+    """Run each line after `$ `. In its output, `…` stands for any text. Returns the number of programs that ran.
+
+    `programs` has the commands of programs other than `python` and `epochfence`.
+    """
+    commands = {"python": [sys.executable], "epochfence": command_line(), **(programs or {})}
     ran = 0
     for line, shown in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", "".join(blocks(text, "console")), re.MULTILINE):
         program, *arguments = shlex.split(line)
         if program == "export":
             variables.update([arguments[0].split("=")])
             continue
-        command = {"python": [sys.executable, *arguments], "epochfence": command_line(*arguments)}[program]
+        command = [*commands[program], *arguments]
         done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=120)
         assert done.returncode == ("crash" in arguments), f"{line}\n{done.stderr}"
         pattern = ".*".join(map(re.escape, shown.split("…")))

@@ -63,10 +63,10 @@ def test_only_a_chosen_port_that_is_taken_stops_the_start(status, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = f"127.0.0.1:{other.getsockname()[1]}"
         monkeypatch.setattr(module, "DEFAULT_ADDRESS", taken)
-        with module.serving(status, load_settings(), taken, None):
+        with module.serving([status], load_settings(), taken, None):
             pass
         with (
             pytest.raises(UsageError, match="--metrics-address"),
-            module.serving(status, load_settings(), taken, taken),
+            module.serving([status], load_settings(), taken, taken),
         ):
             pass

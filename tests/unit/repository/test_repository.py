@@ -101,7 +101,7 @@ THIRD_PARTY = {
     # kafka: as in broker.
     "console": {"starlette", "uvicorn"},
     # yaml: the resources of Strimzi. fastavro, pydantic: the records and the store of `publish`.
-    "operations": {"confluent_kafka", "fastavro", "kafka", "prometheus_client", "pydantic", "yaml"},
+    "operations": {"confluent_kafka", "fastavro", "kafka", "prometheus_client", "pydantic", "pydantic_core", "yaml"},
     "demo": {"confluent_kafka", "rich"},
     # testcontainers: only where a test asks for a container (`epochfence[testing]`).
     "testing": {"pytest", "testcontainers"},

@@ -15,7 +15,15 @@ from epochfence.errors import AccessError
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S
 from epochfence.log.kafka.errors import NOT_ALLOWED
 from epochfence.log.kafka.group_requests import request_description
-from epochfence.log.topics import DECISIONS, INPUT_TOPICS, OUTCOMES, Role, load_topic_specs, topic_name
+from epochfence.log.topics import (
+    DECISIONS,
+    INPUT_TOPICS,
+    OUTCOMES,
+    PUBLISHED_DECISIONS,
+    Role,
+    load_topic_specs,
+    topic_name,
+)
 
 TOPIC = "topic"
 GROUP = "group"
@@ -30,6 +38,7 @@ ROLES: Mapping[Role, str] = {
     "compensator": "a `Compensator`",
     "reader": "`decisions`, `Decisions`, a `SealedConsumer`",
     "consumer": "any consumer of `outcomes`",
+    "decision-consumer": "any consumer of `published-decisions`",
     "auditor": "`audit`, `watch`, `console`",
     "operator": "`doctor`, `table`, `resolve`, `repair`",
     "repair": "`repair --apply`, and all that an operator does",
@@ -38,6 +47,9 @@ ROLES: Mapping[Role, str] = {
 }
 """The programs of each role."""
 assert tuple(ROLES) == get_args(Role)
+
+_CONSUMED_TOPICS = {"consumer": OUTCOMES, "decision-consumer": PUBLISHED_DECISIONS}
+"""Each has a role of its own, because only published decisions can have arguments."""
 
 
 class Right(NamedTuple):
@@ -54,9 +66,9 @@ class Right(NamedTuple):
 
 def rights_of(role: Role, prefix: str) -> list[Right]:
     """The ACLs of a role for topics with this prefix, in the order of the topics."""
-    if role == "consumer":  # often another team, which must neither see arguments nor move a reader's offsets
-        outcomes = topic_name(prefix, OUTCOMES)
-        return [Right(TOPIC, outcomes, "READ"), Right(GROUP, f"{outcomes}.", "READ", prefixed=True)]
+    if role in _CONSUMED_TOPICS:  # often another team, which must neither read the log nor move a reader's offsets
+        topic = topic_name(prefix, _CONSUMED_TOPICS[role])
+        return [Right(TOPIC, topic, "READ"), Right(GROUP, f"{topic}.", "READ", prefixed=True)]
     roles: set[str] = {role}
     if role == "repair":
         roles.add("operator")
@@ -88,6 +100,8 @@ def _on_topics(roles: Set[str], prefix: str) -> Iterator[Right]:
 def _on_others(roles: Set[str], prefix: str) -> Iterator[Right]:
     if "publisher" in roles:
         yield from (Right(TOPIC, topic_name(prefix, OUTCOMES), operation) for operation in ("WRITE", "CREATE"))
+        for operation in ("READ", "WRITE", "CREATE", "DESCRIBE_CONFIGS"):
+            yield Right(TOPIC, topic_name(prefix, PUBLISHED_DECISIONS), operation)
     if "reader" in roles:  # views that share their partitions: Decisions(shared=True)
         yield Right(GROUP, f"{prefix}view.", "READ", prefixed=True)
     if "archiver" in roles:

@@ -218,6 +218,26 @@ def sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     return _merge(settings, bootstrap, tuned=tuned, fixed=fixed)
 
 
+def decision_publisher_config(settings: Settings, bootstrap: str, batch_bytes: int) -> dict[str, Any]:
+    """The producer of published decisions. Raises the errors of `sender_config`.
+
+    A start continues after the last record of each partition, so no record may follow one that has failed. The caller
+    flushes before it has queued more than `batch_bytes`.
+    """
+    return {
+        **sender_config(settings, bootstrap),
+        "enable.gapless.guarantee": True,
+        # That guarantee does not cover a record that times out. So none does, and the caller limits its own wait.
+        **dict.fromkeys(("delivery.timeout.ms", "message.timeout.ms"), 0),
+        # A broker may accept any sequence number from a producer that it does not know. So each flush makes one batch
+        # for each partition, which is stored whole or not at all. A flush does not linger.
+        **dict.fromkeys(("linger.ms", "queue.buffering.max.ms"), 60_000),
+        "batch.size": batch_bytes,
+        "batch.num.messages": 100_000,
+        "delivery.report.only.error": True,
+    }
+
+
 def import_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     """The producer of an import, which also writes decisions. Raises the errors of `sender_config`."""
     return {

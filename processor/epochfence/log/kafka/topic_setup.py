@@ -201,7 +201,11 @@ def apply_topics(
 
 def provide_outcomes(admin: AdminClient, prefix: str, where: str, needs: TopicNeeds) -> str:
     """Create the topic `outcomes` if it is missing, and return its full name. Raises the errors of `apply_topics`."""
-    spec = outcomes_spec()
+    return provide_topic(admin, outcomes_spec(), prefix, where, needs)
+
+
+def provide_topic(admin: AdminClient, spec: TopicSpec, prefix: str, where: str, needs: TopicNeeds) -> str:
+    """Create an optional topic with the partitions of `decisions` if it is missing, and return its full name."""
     cluster = _describe(admin, prefix, where)
     topic = topic_name(prefix, spec.name)
     described = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)[topic]

@@ -6,15 +6,16 @@
 
 A start writes nothing until it has read all decisions that were there. So a call's record never goes back to an earlier
 outcome, even if the store was lost.
+
+`publish` runs this loop, that of decision_publisher.py, or both.
 """
 
-import hashlib
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from pathlib import Path
-from typing import NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message
 from confluent_kafka.admin import AdminClient
@@ -24,16 +25,13 @@ from epochfence.audit.stories import with_events
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.committed_decision import decision_of
 from epochfence.log.interface import (
-    INPUT_MESSAGE_MAX_BYTES,
     Bounds,
     CommittedRecord,
     LogRecord,
     PartitionHistory,
     look_back_from,
 )
-from epochfence.log.kafka.acls_by_role import TOPIC, missing_rights, refuse_without
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, as_person_reads, lost_topic, to_describe, wait
-from epochfence.log.kafka.errors import NO_TOPIC
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, to_describe, wait
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.kafka.producer import Delivered, EventProducer
@@ -44,42 +42,28 @@ from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, describe_topics, small
 from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import provide_outcomes
 from epochfence.log.sealed_records import SealedRecords
+from epochfence.log.topics import PUBLISHED_DECISIONS
 from epochfence.logger import Log
+from epochfence.operations.publishing.decision_publisher import DecisionPublisher
+from epochfence.operations.publishing.options import PublisherOptions
 from epochfence.operations.publishing.records import OutcomeRecords
 from epochfence.operations.publishing.status import PublisherStatus, serving
 from epochfence.operations.publishing.store import OutcomeStore
+from epochfence.operations.publishing.target import record_limit, register_schema, require_rights, write_error
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.data_files import outcome_schema_text
-from epochfence.wire.registry import Registry
 from epochfence.wire.routing import partition_of
+
+__all__ = ["PublisherOptions", "publish"]
 
 log = Log()
 
 _WRITTEN_AT_ONCE = 200
-_USUAL_LIMIT_BYTES = 1_000_000
-"""For a topic whose limit this client may not see."""
-_FRAMING_BYTES = 4_096
-"""The room in a batch for the key and for Kafka's own fields."""
-_REGISTER_TIMEOUT_MS = 60_000
-"""A registry's first write takes much longer than a lookup."""
 _TRY_AGAIN_S = 2.0
 _POLL_S = 0.1
-
-
-class PublisherOptions(NamedTuple):
-    """The choices of the user who starts a publisher."""
-
-    is_avro: bool = False
-    with_answers: bool = False
-    state: Path | None = None
-    """The store's file. None: a file in `state_folder` whose name follows from the topics."""
-    state_folder: Path = Path()
-    follow: bool = True
-    metrics_address: str | None = ""
-    """Empty: off. None: the default address, if it is free."""
 
 
 def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]) -> int:
@@ -90,22 +74,55 @@ def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopp
     """
     if options.is_avro and settings.schema_registry_url is None:
         raise UsageError("--format avro needs the setting schema_registry_url")
-    status = PublisherStatus()
+    failed = threading.Event()
+
+    def is_over() -> bool:
+        return stopping() or failed.is_set()
+
+    def run(work: Callable[[], None], status: PublisherStatus) -> None:
+        try:
+            _run_through_outages(work, status, is_over, follow=options.follow)
+        except BaseException:
+            failed.set()
+            raise
+
+    outcomes = PublisherStatus()
+    decisions = PublisherStatus(PUBLISHED_DECISIONS, "epochfence_publisher_decisions")
+    statuses = [status for status, is_on in ((outcomes, options.outcomes), (decisions, options.decisions)) if is_on]
+    with ExitStack() as stack, serving(statuses, settings, bootstrap, options.metrics_address), suppress(Stopped):
+        # Both are set up before either writes. Decisions come first, because they refuse a change of the format.
+        if options.decisions:
+            stop = decisions.with_heartbeat(is_over)
+            of_decisions = DecisionPublisher(settings, bootstrap, options, stop, stack, status=decisions)
+        if options.outcomes:
+            stop = outcomes.with_heartbeat(is_over)
+            of_outcomes = _Publisher(settings, bootstrap, options, stop, stack, status=outcomes)
+        # Decisions have their own thread, so they do not wait for the much slower outcomes.
+        with ThreadPoolExecutor(1, "decisions") as pool:
+            if options.decisions:
+                running = pool.submit(run, of_decisions.run, decisions)
+            if options.outcomes:
+                run(of_outcomes.run, outcomes)
+            if options.decisions:
+                running.result()
+    return outcomes.written + decisions.written
+
+
+def _run_through_outages(
+    work: Callable[[], None], status: PublisherStatus, stopping: Callable[[], bool], *, follow: bool
+) -> None:
     stopping = status.with_heartbeat(stopping)
-    with ExitStack() as stack, serving(status, settings, bootstrap, options.metrics_address):
-        publisher = _Publisher(settings, bootstrap, options, stopping, stack, status=status)
-        with suppress(Stopped):
-            while not stopping():
-                try:
-                    publisher.run()
-                    break
-                except ClusterError as error:
-                    if not options.follow:
-                        raise
-                    log.warning("waiting for the cluster", why=str(error))
-                    status.note_failure(str(error))
-                    time.sleep(_TRY_AGAIN_S)
-        return status.written
+    with suppress(Stopped):
+        while not stopping():
+            try:
+                work()
+                break
+            except ClusterError as error:
+                if not follow:
+                    raise
+                log.warning("waiting for the cluster", why=str(error))
+                status.note_failure(str(error))
+                time.sleep(_TRY_AGAIN_S)
 
 
 class _EventHistory:
@@ -173,29 +190,20 @@ class _Publisher:
         self._status = status
         admin = open_admin(settings, bootstrap)
         stack.callback(close_admin, admin)
-        missing = missing_rights(admin, "publisher", settings.topic_prefix, (TOPIC,))
-        refuse_without("publisher", [right for right in missing if right.operation != "CREATE"])
+        require_rights(admin, settings.topic_prefix, unused_topics=[PUBLISHED_DECISIONS])
         self._archive = stack.enter_context(closing(_InputArchive(settings, bootstrap, admin, stopping)))
         self._topic = provide_outcomes(admin, settings.topic_prefix, bootstrap, TopicNeeds.of(settings))
         asked = describe_topics(admin, [self._topic], ANSWER_TIMEOUT_S)[self._topic]
         described = wait(f"describe {self._topic}", asked, to_describe(self._topic))
-        limit = min(smallest_message_limit(admin, [self._topic]) or _USUAL_LIMIT_BYTES, INPUT_MESSAGE_MAX_BYTES)
-        schema_id = self._registered() if options.is_avro else None
-        self._records = OutcomeRecords(limit - _FRAMING_BYTES, schema_id)
+        schema_id = register_schema(settings, self._topic, outcome_schema_text(), stopping) if options.is_avro else None
+        self._records = OutcomeRecords(record_limit(smallest_message_limit(admin, [self._topic])), schema_id)
         source = self._archive.facts.decisions_topic_id
-        name = f"{settings.topic_prefix}{hashlib.sha256(source.encode()).hexdigest()[:12]}.db"
-        path = options.state or options.state_folder / name
+        path = options.state_path(settings.topic_prefix, source)
         target = NO_TOPIC_ID if source == NO_TOPIC_ID else str(described.topic_id)
         store = OutcomeStore(path, f"{source} {target}", keeps_answers=options.with_answers, schema_id=schema_id)
         self._store = stack.enter_context(store)
         self._partition_count = store.pin_partition_count(target, len(described.partitions))
         log.info("publishing", topic=self._topic, state=str(path))
-
-    def _registered(self) -> int:
-        url = self._settings.schema_registry_url
-        assert url is not None
-        with closing(Registry(url, self._stopping, log.warning, timeout_ms=_REGISTER_TIMEOUT_MS)) as registry:
-            return registry.register(f"{self._topic}-value", outcome_schema_text())
 
     def run(self) -> None:
         """Read from the stored positions, and write."""
@@ -252,7 +260,7 @@ class _Publisher:
             while len(producer):
                 self._poll(producer)
             if errors:
-                raise self._error(errors[0])
+                raise write_error(self._topic, errors[0])
             self._store.published(due)
             self._status.written += len(values)
 
@@ -263,19 +271,12 @@ class _Publisher:
             except BufferError:
                 self._poll(producer)
             except KafkaException as error:
-                raise self._error(error.args[0]) from None
+                raise write_error(self._topic, error.args[0]) from None
 
     def _poll(self, producer: EventProducer) -> None:
         producer.poll(_POLL_S)
         if self._stopping():
             raise Stopped
-
-    def _error(self, error: KafkaError) -> ClusterError | UsageError:
-        if error.code() == KafkaError.MSG_SIZE_TOO_LARGE:
-            return UsageError(f"{self._topic} refuses a record as too large: raise its max.message.bytes to 1048576")
-        if error.code() in NO_TOPIC:
-            return lost_topic(self._topic, error.str())
-        return as_person_reads(f"write to {self._topic}", error, f"WRITE on the topic {self._topic}")
 
 
 def _note_error(errors: list[KafkaError], error: KafkaError | None, message: Message | None) -> None:

@@ -1,11 +1,11 @@
 """The publisher's metrics and probes.
 
-Lag counts a decision until the cluster has acknowledged its outcome. A thread of its own asks for the end of
+Lag counts a decision until the cluster has acknowledged its record. A thread of its own asks for the end of
 `decisions`, so the lag also grows while the publisher is stuck.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from time import monotonic as now_s
 
@@ -21,6 +21,7 @@ from epochfence.engine.process.status_server import ASK_EVERY_S, StatusServer, a
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reconnect import close_admin, lasting_admin
+from epochfence.log.topics import OUTCOMES
 from epochfence.logger import Log
 from epochfence.settings import Settings
 
@@ -32,9 +33,14 @@ _STUCK_AFTER_S = 300.0
 
 
 class PublisherStatus(Collector):
-    """The publisher's thread reports, and any thread may read. Offsets are those of `decisions`, by partition."""
+    """The status of one published topic. Its publisher's thread reports, and any thread may read.
 
-    def __init__(self) -> None:
+    Offsets are those of `decisions`, by partition.
+    """
+
+    def __init__(self, topic: str = OUTCOMES, metric_prefix: str = "epochfence_publisher") -> None:
+        self._topic = topic
+        self._metric_prefix = metric_prefix
         self.written = 0
         self.places: list[tuple[str, int]] = []
         self._lock = threading.Lock()
@@ -47,9 +53,6 @@ class PublisherStatus(Collector):
         """The ends at an earlier moment. Under steady traffic, the publisher is never at the present ones."""
         self._complete_at_s = now_s()
         """All decisions from before this moment are published."""
-        self._registry = CollectorRegistry()
-        self._registry.register(self)
-        ProcessCollector(registry=self._registry)
 
     def with_heartbeat(self, stopping: Callable[[], bool]) -> Callable[[], bool]:
         """Wrap `stopping`. Each loop of the publisher calls it, so each call is a sign of life."""
@@ -66,10 +69,11 @@ class PublisherStatus(Collector):
             self.places = [(topic, number) for number in positions]
             self._published = {**positions, **self._published}
 
-    def note_published(self, offsets: Mapping[int, int]) -> None:
-        """No outcome of a decision before these offsets is due."""
+    def note_published(self, offsets: Mapping[int, int], *, is_caught_up: bool = True) -> None:
+        """No record for a decision before these offsets is due."""
         with self._lock:
-            self._waiting_for = None
+            if is_caught_up:
+                self._waiting_for = None
             for number, offset in offsets.items():
                 self._published[number] = max(offset, self._published[number])
 
@@ -110,18 +114,14 @@ class PublisherStatus(Collector):
             return HealthStatus(False, {"ready": False, "why": why})
         return HealthStatus(True, {"ready": True})
 
-    def exposition(self, accept: str) -> tuple[bytes, str]:
-        """The metrics in the format that an Accept header asks for, and the content type."""
-        encode, content_type = choose_encoder(accept)
-        return encode(self._registry), content_type
-
     def collect(self) -> Iterable[Metric]:
         """Yield all metrics for one scrape."""
-        yield CounterMetricFamily("epochfence_publisher_records", "Acknowledged records of outcomes.", self.written)
+        prefix = self._metric_prefix
+        yield CounterMetricFamily(f"{prefix}_records", f"Acknowledged records of {self._topic}.", self.written)
         text = "Age of the newest moment up to which all decisions are known to be published."
-        yield GaugeMetricFamily("epochfence_publisher_lag_seconds", text, now_s() - self._complete_at_s)
+        yield GaugeMetricFamily(f"{prefix}_lag_seconds", text, now_s() - self._complete_at_s)
         text = "Offsets of decisions that are not published. Absent if the cluster does not answer."
-        lag = GaugeMetricFamily("epochfence_publisher_lag_records", text, labels=("partition",))
+        lag = GaugeMetricFamily(f"{prefix}_lag_records", text, labels=("partition",))
         with self._lock:
             if not self._is_cluster_silent():
                 for number, end in sorted(self._ends.items()):
@@ -129,20 +129,45 @@ class PublisherStatus(Collector):
         yield lag
 
 
+class _ProcessStatus:
+    """The metrics and probes of all topics that a process publishes. A probe fails if it fails for one of them."""
+
+    def __init__(self, statuses: Sequence[PublisherStatus]) -> None:
+        self._statuses = statuses
+        self._registry = CollectorRegistry()
+        for status in statuses:
+            self._registry.register(status)
+        ProcessCollector(registry=self._registry)
+
+    def live(self) -> HealthStatus:
+        return min((status.live() for status in self._statuses), key=lambda health: health.good)
+
+    def ready(self) -> HealthStatus:
+        return min((status.ready() for status in self._statuses), key=lambda health: health.good)
+
+    def exposition(self, accept: str) -> tuple[bytes, str]:
+        """The metrics in the format that an Accept header asks for, and the content type."""
+        encode, content_type = choose_encoder(accept)
+        return encode(self._registry), content_type
+
+
 @contextmanager
-def serving(status: PublisherStatus, settings: Settings, bootstrap: str, chosen: str | None) -> Iterator[None]:
-    """Serve the status at the `chosen` address. None is the default address, and an empty one serves nothing.
+def serving(
+    statuses: Sequence[PublisherStatus], settings: Settings, bootstrap: str, chosen: str | None
+) -> Iterator[None]:
+    """Serve the statuses at the `chosen` address. None is the default address, and an empty one serves nothing.
 
     Raises UsageError if a chosen address cannot be bound. If the default cannot, the log says so.
     """
-    server = _bind(status, chosen)
+    server = _bind(_ProcessStatus(statuses), chosen)
     if server is None:
         yield
         return
     log.info("serving", host=server.server_address[0], port=server.port)
     over = threading.Event()
     server.start()
-    threading.Thread(target=_ask_for_ends, args=(status, settings, bootstrap, over), daemon=True).start()
+    for status in statuses:
+        threading.Thread(target=_ask_for_ends, args=(status, settings, bootstrap, over), daemon=True).start()
     try:
         yield
     finally:
@@ -150,7 +175,7 @@ def serving(status: PublisherStatus, settings: Settings, bootstrap: str, chosen:
         server.close()
 
 
-def _bind(status: PublisherStatus, chosen: str | None) -> StatusServer | None:
+def _bind(status: _ProcessStatus, chosen: str | None) -> StatusServer | None:
     if chosen == "":
         return None
     host, port = address(chosen or DEFAULT_ADDRESS, worker=0)

@@ -75,6 +75,14 @@ def remark_of(an_id: str) -> Remark:
     return Remark(match[1], bounded(detail))
 
 
+def without_detail(an_id: str) -> str:
+    """The id of an event without the DETAIL of its remark, which may quote an error or an operator's note."""
+    match = _REMARK.fullmatch(an_id)
+    if match is None or match[2] is None:
+        return an_id
+    return an_id[: match.start(2) - 1]
+
+
 def plain_why(an_id: str) -> str | None:
     """The WHY in the id of an event, if it has only plain words. A model may read it, so other texts give None."""
     match = _PLAIN_WHY.fullmatch(an_id.rpartition("/")[0])

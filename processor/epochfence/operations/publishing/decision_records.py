@@ -1,0 +1,125 @@
+"""Writes a decision as a record of `published-decisions`. schemas/published/decision.avsc has the fields.
+
+The record is flat, and each field has one type, because many sinks take nothing else. Every decision gets a record: one
+that is too large for the topic is truncated.
+"""
+
+import json
+from base64 import b64encode
+from types import SimpleNamespace
+from typing import Any
+
+from pydantic_core import to_json
+
+from epochfence.protocol.conventions.remarks import without_detail
+from epochfence.protocol.decisions import Decision
+from epochfence.wire.codec import CONFLUENT_MAGIC
+from epochfence.wire.compiler import compile_encoder
+from epochfence.wire.data_files import published_decision_schema_text
+from epochfence.wire.schemas import ENUMS
+
+_TRUNCATED_CHARACTERS = 1_000
+"""More than a valid call_id has."""
+_NO_BODIES = dict.fromkeys(("body_encoding", "arguments", "evidence", "payload"))
+_SYMBOLS: dict[str | None, str | None] = {None: None} | {one: one.value for enum in ENUMS.values() for one in enum}
+"""A plain string is encoded much faster than a member of an enum."""
+
+
+class DecisionRecords:
+    """Makes records of at most `max_bytes`: JSON, or with a `schema_id` Avro in the framing of a schema registry."""
+
+    def __init__(self, max_bytes: int, schema_id: int | None = None, *, with_bodies: bool = False) -> None:
+        self._max_bytes = max_bytes
+        self._with_bodies = with_bodies
+        self._frame = None if schema_id is None else CONFLUENT_MAGIC + schema_id.to_bytes(4, "big")
+        self._encode_avro = compile_encoder(json.loads(published_decision_schema_text()))
+
+    def encode(self, decision: Decision, partition: int, offset: int) -> tuple[bytes, bytes]:
+        """The key and the value for the decision at this place of `decisions`."""
+        fields = _fields(decision, partition, offset)
+        if self._with_bodies:
+            fields |= _bodies(decision)
+        key, value = self._encode(fields)
+        if len(key) + len(value) > self._max_bytes:
+            return self._encode(_truncate(fields))
+        return key, value
+
+    def _encode(self, fields: dict[str, Any]) -> tuple[bytes, bytes]:
+        key = fields["call_id"].encode()
+        if self._frame is None:
+            return key, to_json(fields)
+        return key, self._frame + self._encode_avro(SimpleNamespace(**fields))
+
+
+def is_avro(value: bytes) -> bool:
+    """Whether a published value is Avro, and not JSON."""
+    return value.startswith(CONFLUENT_MAGIC)
+
+
+def _fields(decision: Decision, partition: int, offset: int) -> dict[str, Any]:
+    """All fields of a record without bodies."""
+    at = decision.input
+    dispatch = decision.dispatch
+    return {
+        "partition": partition,
+        "seq": decision.seq,
+        "offset": offset,
+        "call_id": decision.call_id,
+        "incarnation": decision.incarnation,
+        "call_seq": decision.call_seq,
+        "tool": decision.tool,
+        "verdict": _SYMBOLS[decision.verdict],
+        "reason": _SYMBOLS[decision.reason],
+        "event": _SYMBOLS[decision.event],
+        "epoch": decision.epoch,
+        "outcome": _SYMBOLS[decision.outcome],
+        "cause": _SYMBOLS[decision.cause],
+        "execution_id": decision.execution_id,
+        "event_id": without_detail(at.event_id),
+        "input_topic": at.topic,
+        "input_offset": at.offset,
+        "input_timestamp_ms": at.timestamp_ms,
+        "decided_at_ms": decision.decided_at_ms,
+        "status": _SYMBOLS[decision.status],
+        "live_epoch": decision.live_epoch,
+        "committed_epoch": decision.committed_epoch,
+        "committed_by": _SYMBOLS[decision.committed_by],
+        "committed_outcome": _SYMBOLS[decision.committed_outcome],
+        "commit_seq": decision.commit_seq,
+        "unsettled": decision.unsettled,
+        "orphaned_effect": decision.orphaned_effect,
+        "rules_version": decision.rules_version,
+        "dispatch_action": dispatch and _SYMBOLS[dispatch.action],
+        "dispatch_epoch": dispatch and dispatch.epoch,
+        "dispatch_attempt": dispatch and dispatch.attempt,
+        "dispatch_timeout_ms": dispatch and dispatch.timeout_ms,
+        "dispatch_runner": dispatch and dispatch.runner,
+        "dispatch_idempotency_key": dispatch and dispatch.idempotency_key,
+        "dispatch_call_idempotency_key": dispatch and dispatch.call_idempotency_key,
+        "body_encoding": None,
+        "arguments": None,
+        "evidence": None,
+        "payload": None,
+        "truncated": False,
+    }
+
+
+def _bodies(decision: Decision) -> dict[str, Any]:
+    """The fields that differ in a record with bodies."""
+    dispatch = decision.dispatch
+    bodies = {"payload": decision.payload}
+    if dispatch is not None:
+        bodies |= {"arguments": dispatch.arguments, "evidence": dispatch.evidence}
+    present = {name: body for name, body in bodies.items() if body is not None}
+    try:
+        texts = {name: body.decode() for name, body in present.items()}
+        encoding = "UTF8"
+    except UnicodeDecodeError:
+        texts = {name: b64encode(body).decode() for name, body in present.items()}
+        encoding = "BASE64"
+    return {"event_id": decision.input.event_id, "body_encoding": encoding if texts else None, **texts}
+
+
+def _truncate(fields: dict[str, Any]) -> dict[str, Any]:
+    texts = {name: text[:_TRUNCATED_CHARACTERS] for name, text in fields.items() if isinstance(text, str)}
+    return fields | texts | _NO_BODIES | {"truncated": True}

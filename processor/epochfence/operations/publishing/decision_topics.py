@@ -1,0 +1,157 @@
+"""Checks the topic `published-decisions`, and finds the place at which the publisher continues."""
+
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import NamedTuple
+
+from confluent_kafka import Message
+from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
+
+from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
+from epochfence.log.interface import Bounds
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, wait
+from epochfence.log.kafka.options import lookup_config, reader_config
+from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
+from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, descriptions_of, topic_facts
+from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicNeeds
+from epochfence.log.kafka.topic_setup import provide_topic
+from epochfence.log.topics import DECISIONS, PUBLISHED_DECISIONS, published_decisions_spec, topic_name
+from epochfence.operations.publishing.decision_positions import (
+    Position,
+    PositionFile,
+    TopicIds,
+    choose_position,
+    parse_position_header,
+)
+from epochfence.operations.publishing.decision_records import is_avro
+from epochfence.operations.publishing.target import record_limit
+from epochfence.settings import Settings
+
+_POLL_S = 0.1
+
+
+class Start(NamedTuple):
+    """The state of both topics at a start."""
+
+    described_ids: list[str]
+    """The ids of both topics as the cluster gives them, even if the log began without ids."""
+    ids: TopicIds
+    max_bytes: int
+    bounds: dict[int, Bounds]
+    """Of `decisions`."""
+    positions: dict[int, Position]
+    in_file: frozenset[int]
+    """The partitions for which the file has a position."""
+
+
+class DecisionTopics:
+    """The topics `decisions` and `published-decisions` of one log. Its methods raise ClusterError in an outage."""
+
+    def __init__(
+        self, settings: Settings, bootstrap: str, admin: AdminClient, stopping: Callable[[], bool], *, is_avro: bool
+    ) -> None:
+        self.source = topic_name(settings.topic_prefix, DECISIONS)
+        self.target = topic_name(settings.topic_prefix, PUBLISHED_DECISIONS)
+        self._settings = settings
+        self._bootstrap = bootstrap
+        self._admin = admin
+        self._stopping = stopping
+        self._is_avro = is_avro
+        self._reader_config = reader_config(settings, bootstrap)
+
+    def find_start(self, file: PositionFile) -> Start:
+        """Create the published topic if it is missing. Raises UsageError if decisions must not be written to it."""
+        prefix = self._settings.topic_prefix
+        facts = topic_facts(self._admin, self._reader_config, prefix)
+        provide_topic(self._admin, published_decisions_spec(), prefix, self._bootstrap, TopicNeeds.of(self._settings))
+        source, target = descriptions_of(self._admin, [self.source, self.target], ANSWER_TIMEOUT_S)
+        if len(target.partitions) < facts.partition_count:
+            raise UsageError(
+                f"the log has {facts.partition_count} partitions, but {self.target} has {len(target.partitions)}: "
+                "add the missing partitions"
+            )
+        config = self._fetch_target_config()
+        if "compact" in config.get("cleanup.policy", ""):
+            raise UsageError(f"{self.target} is compacted, and would lose decisions: set its cleanup.policy to delete")
+        target_id = NO_TOPIC_ID if facts.decisions_topic_id == NO_TOPIC_ID else str(target.topic_id)
+        ids = TopicIds(facts.decisions_topic_id, target_id)
+        in_file = file.load(ids)
+        return Start(
+            described_ids=[str(source.topic_id), str(target.topic_id)],
+            ids=ids,
+            max_bytes=record_limit(int(config.get(MESSAGE_LIMIT, 0)) or None),
+            positions=self._find_positions(ids, in_file, facts.partition_count),
+            bounds=self._fetch_bounds(self.source, facts.partition_count),  # later, so no position is beyond them
+            in_file=frozenset(in_file),
+        )
+
+    def _fetch_target_config(self) -> dict[str, str]:
+        """The settings of the published topic, as far as the cluster shows them to this client."""
+        resource = ConfigResource(ResourceType.TOPIC, self.target)
+        (answer,) = self._admin.describe_configs([resource], request_timeout=ANSWER_TIMEOUT_S).values()
+        with suppress(EpochfenceError):
+            entries = wait(f"ask for the settings of {self.target}", answer)
+            return {name: entry.value for name, entry in entries.items() if entry.value is not None}
+        return {}
+
+    def _fetch_bounds(self, topic: str, count: int) -> dict[int, Bounds]:
+        histories = (KafkaHistory(partition, self._admin, self._reader_config) for partition in range(count))
+        return {partition: history.bounds(topic) for partition, history in enumerate(histories)}
+
+    def _find_positions(self, ids: TopicIds, in_file: dict[int, Position], count: int) -> dict[int, Position]:
+        bounds = self._fetch_bounds(self.target, count)
+        in_topic = {last.partition(): self._position_in(last, ids) for last in self._fetch_last_records(bounds)}
+        chosen = {
+            partition: choose_position(in_topic.get(partition), in_file.get(partition), was_written=end > 0)
+            for partition, (_, end) in bounds.items()
+        }
+        return {partition: position for partition, position in chosen.items() if position is not None}
+
+    def _fetch_last_records(self, bounds: dict[int, Bounds]) -> list[Message]:
+        """The last record of each published partition that has one."""
+        unread = {partition: end - 1 for partition, (first, end) in bounds.items() if end > first}
+        found: list[Message] = []
+        reader = CommittedReader(lookup_config(self._settings, self._bootstrap), self.target)
+        with closing(reader.consumer):
+            reader.begin(unread)
+            while unread:
+                if self._stopping():
+                    raise Stopped
+                try:
+                    messages = reader.take(len(bounds), _POLL_S)
+                except LogError as error:  # the record has just expired
+                    raise ClusterError(str(error)) from None
+                found += messages
+                done = {*reader.ends, *(message.partition() for message in messages)}
+                unread = {partition: offset for partition, offset in unread.items() if partition not in done}
+        return found
+
+    def _position_in(self, last: Message, ids: TopicIds) -> Position | None:
+        """The position that a partition's last record shows. Raises UsageError if no record may follow it."""
+        header = parse_position_header(last)
+        if header is None:
+            return None
+        written_for, position = header
+        if written_for.target != ids.target:  # it was on its way when the topic was created again, or it is a copy
+            return None
+        if written_for.source != ids.source:
+            raise UsageError(
+                f"{self.target} has the decisions of an earlier topic {self.source}, so consumers would take new "
+                f"ones for repeats: delete {self.target}, and the next start fills it again"
+            )
+        if is_avro(last.value() or b"") != self._is_avro:
+            present = "json" if self._is_avro else "avro"
+            raise UsageError(
+                f"{self.target} has records in the format {present}, and its consumers would stop at another: use "
+                f"--format {present}, or delete the topic, and the next start fills it again"
+            )
+        return position
+
+    def check_ids(self, start: Start) -> None:
+        """Raise ClusterError if a topic was deleted or created again since this start."""
+        try:
+            described = descriptions_of(self._admin, [self.source, self.target])
+        except UsageError as error:  # the next start creates the published topic, or reports the missing log
+            raise ClusterError(f"{self.source} or {self.target} cannot be described: {error}") from None
+        if [str(topic.topic_id) for topic in described] != start.described_ids:
+            raise ClusterError(f"{self.source} or {self.target} was created again")

@@ -1,0 +1,56 @@
+"""What both published topics need: ACLs, a schema id, a limit on a record, and the errors of a write."""
+
+from collections.abc import Callable, Iterable
+from contextlib import closing
+
+from confluent_kafka import KafkaError
+from confluent_kafka.admin import AdminClient
+
+from epochfence.errors import ClusterError, UsageError
+from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
+from epochfence.log.kafka.acls_by_role import TOPIC, missing_rights, refuse_without
+from epochfence.log.kafka.admin_requests import as_person_reads, lost_topic
+from epochfence.log.kafka.errors import NO_TOPIC
+from epochfence.log.topics import topic_name
+from epochfence.logger import Log
+from epochfence.settings import Settings
+from epochfence.wire.registry import Registry
+
+log = Log()
+
+_USUAL_LIMIT_BYTES = 1_000_000
+"""For a topic whose limit this client may not see."""
+_FRAMING_BYTES = 4_096
+"""The room in a batch for the key and for Kafka's own fields."""
+_REGISTER_TIMEOUT_MS = 60_000
+"""A registry's first write takes much longer than a lookup."""
+
+
+def require_rights(admin: AdminClient, prefix: str, *, unused_topics: Iterable[str]) -> None:
+    """Raise AccessError unless this client may read and write as the role `publisher`, apart from these topics."""
+    unused = {topic_name(prefix, name) for name in unused_topics}
+    missing = missing_rights(admin, "publisher", prefix, (TOPIC,))
+    needed = [right for right in missing if right.operation not in ("CREATE", "DESCRIBE_CONFIGS")]
+    refuse_without("publisher", [right for right in needed if right.name not in unused])
+
+
+def register_schema(settings: Settings, topic: str, schema_text: str, stopping: Callable[[], bool]) -> int:
+    """Register the schema of a topic's values, and return its id. Raises the errors of `Registry.register`."""
+    url = settings.schema_registry_url
+    assert url is not None
+    with closing(Registry(url, stopping, log.warning, timeout_ms=_REGISTER_TIMEOUT_MS)) as registry:
+        return registry.register(f"{topic}-value", schema_text)
+
+
+def record_limit(max_message_bytes: int | None) -> int:
+    """The largest record for a topic with this max.message.bytes. None: the cluster does not show the setting."""
+    return min(max_message_bytes or _USUAL_LIMIT_BYTES, INPUT_MESSAGE_MAX_BYTES) - _FRAMING_BYTES
+
+
+def write_error(topic: str, error: KafkaError) -> ClusterError | UsageError:
+    """The error to raise for a record that was not written."""
+    if error.code() == KafkaError.MSG_SIZE_TOO_LARGE:
+        return UsageError(f"{topic} refuses a record as too large: raise its max.message.bytes to 1048576")
+    if error.code() in NO_TOPIC:
+        return lost_topic(topic, error.str())
+    return as_person_reads(f"write to {topic}", error, f"WRITE on the topic {topic}")
