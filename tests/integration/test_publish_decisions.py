@@ -23,7 +23,8 @@ from tests.support.logs import builders
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, command_line, environment
 from tests.support.servers import kafka_tools
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -250,10 +251,10 @@ def test_the_guides_connect_sink_reads_every_decision_whatever_the_senders_wrote
     (sink,) = tutorial.blocks((ROOT / "docs/guides/publish.md").read_text("utf-8"), "properties")
     file = corner.directory / "decisions.txt"
     file.touch()
-    with kafka_tools.connect_standalone(
-        corner.bootstrap, sink.replace("=epochfence.", f"={corner.prefix}"), file.parent
-    ):
-        until(lambda: file.read_bytes().count(b"\n") == 6, "the sink has written six lines", 180)
+    properties = sink.replace("=epochfence.", f"={corner.prefix}")
+    with kafka_tools.connect_standalone(corner.bootstrap, properties, corner.directory) as worker:
+        until(lambda: file.read_bytes().count(b"\n") == 6 or worker.poll() is not None, "the sink has written", 180)
+        assert worker.poll() is None, (corner.directory / "connect.log").read_text()[-5_000:]
     # The sink prints the map that the converter has parsed.
     lines = file.read_text("utf-8").splitlines()
     read = [tuple(int(re.search(rf"[{{ ]{name}=(\d+)", line)[1]) for name in ("partition", "seq")) for line in lines]
