@@ -117,23 +117,24 @@ groups:
   - name: epochfence-publisher
     rules:
       - alert: EpochfencePublisherLag
-        expr: epochfence_publisher_lag_seconds > 60
+        expr: epochfence_publisher_lag_seconds > 60 or epochfence_publisher_decisions_lag_seconds > 60
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: The topic outcomes is stale. See the publisher's /ready and its log.
+          summary: A published topic is stale. See the publisher's /ready and its log.
           command: curl -sS http://{{ $labels.instance }}/ready
 
       # The second half notices a pod that is gone, and stays silent if you run no publisher.
       - alert: EpochfencePublisherAway
         expr: >-
           topk by (job) (1, up{job="epochfence-publisher"}) == 0
-          or on (job) (topk by (job) (1, last_over_time(epochfence_publisher_lag_seconds[1d]))
-          unless on (job) epochfence_publisher_lag_seconds)
+          or on (job) (topk by (job) (1, last_over_time(epochfence_publisher_lag_seconds[1d])
+          or last_over_time(epochfence_publisher_decisions_lag_seconds[1d]))
+          unless on (job) (epochfence_publisher_lag_seconds or epochfence_publisher_decisions_lag_seconds))
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: The publisher does not answer, so the topic outcomes may be stale.
+          summary: The publisher does not answer, so its topics may be stale.
           command: curl -sS http://{{ $labels.instance }}/ready
 
   - name: epochfence-agents

@@ -23,8 +23,8 @@ def replica(ready, instance="a", agent="shop"):
     return {f'epochfence_agent_ready{{job="epochfence-agents", instance="{instance}", agent="{agent}"}}': ready}
 
 
-def publisher(lag_s, instance="a"):
-    return {f'epochfence_publisher_lag_seconds{{job="epochfence-publisher", instance="{instance}"}}': lag_s}
+def publisher(lag_s, instance="a", metric="lag_seconds"):
+    return {f'epochfence_publisher_{metric}{{job="epochfence-publisher", instance="{instance}"}}': lag_s}
 
 
 def target(job, up, instance="a"):
@@ -57,6 +57,15 @@ CASES = {
     "a short outage of the publisher": (publisher("2x16 90 150 2 2"), []),
     "a stuck publisher": (publisher("0+60x20"), ["PublisherLag"]),
     "the publisher is gone": (publisher("2x5 stale"), ["PublisherAway"]),
+    "only decisions are stuck": (
+        publisher("2x20") | publisher("0+60x20", metric="decisions_lag_seconds"),
+        ["PublisherLag"],
+    ),
+    "a publisher of only decisions is gone": (
+        publisher("2x5 stale", metric="decisions_lag_seconds"),
+        ["PublisherAway"],
+    ),
+    "--decisions was turned off": (publisher("2x20") | publisher("2x5 stale", metric="decisions_lag_seconds"), []),
     "the publisher has never answered": (target("publisher", "0x20"), ["PublisherAway"]),
     "the publisher has moved": (
         publisher("9x5 stale")

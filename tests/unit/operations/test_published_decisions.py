@@ -63,10 +63,11 @@ def test_bodies_and_messages_are_left_out_by_default():
     assert (fields["event_id"], fields["body_encoding"]) == (f"error: Timeout/{CHANCE}", None)
 
 
-def test_a_body_that_is_no_text_keeps_its_bytes():
-    _, fields = published(replace(DECISION, payload=b"\xff\0"), with_bodies=True)
+@pytest.mark.parametrize("body", [b"\xff", b"a\0"])
+def test_a_body_that_is_no_text_keeps_its_bytes(body):
+    _, fields = published(replace(DECISION, payload=body), with_bodies=True)
     assert fields["body_encoding"] == "BASE64"
-    assert (b64decode(fields["payload"]), b64decode(fields["arguments"])) == (b"\xff\0", b"secret seat")
+    assert (b64decode(fields["payload"]), b64decode(fields["arguments"])) == (body, b"secret seat")
 
 
 @pytest.mark.parametrize("field", ["payload", "call_id", "tool", "execution_id"])

@@ -111,13 +111,21 @@ def _bodies(decision: Decision) -> dict[str, Any]:
     if dispatch is not None:
         bodies |= {"arguments": dispatch.arguments, "evidence": dispatch.evidence}
     present = {name: body for name, body in bodies.items() if body is not None}
-    try:
+    if all(map(_is_text, present.values())):
         texts = {name: body.decode() for name, body in present.items()}
         encoding = "UTF8"
-    except UnicodeDecodeError:
+    else:
         texts = {name: b64encode(body).decode() for name, body in present.items()}
         encoding = "BASE64"
     return {"event_id": decision.input.event_id, "body_encoding": encoding if texts else None, **texts}
+
+
+def _is_text(body: bytes) -> bool:
+    """Whether a body is UTF-8 without NUL, at which a sink for PostgreSQL would stop."""
+    try:
+        return "\0" not in body.decode()
+    except UnicodeDecodeError:
+        return False
 
 
 def _truncate(fields: dict[str, Any]) -> dict[str, Any]:
