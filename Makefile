@@ -149,6 +149,7 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	  $(BIN)/python -m tests.support.replicas --slots $$slots --stop $$stop || exit; \
 	done; done
 	@$(BIN)/python -m tests.support.replicas.finishing
+	@$(BIN)/python -m tests.support.replicas.outage
 	@for second in lagging new; do \
 	  $(BIN)/python -m tests.support.replicas --second $$second --stop crash || exit; \
 	  $(BIN)/python -m tests.support.replicas.finishing --second $$second --every 31 || exit; \

@@ -65,7 +65,7 @@ class CallProgress:
         self.finishes |= finished_by(decision) is not None
         is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1
         self.has_failed_late = is_late and decision.outcome is Outcome.FAILURE and not decision.unsettled
-        self.needs_epoch |= decision.orphaned_effect and decision.unsettled and decision.dispatch is None
+        self.needs_epoch |= lacks_epoch(decision)
 
     def _take_failure(self, decision: Decision, at_ms: int) -> None:
         if not self.failures:
@@ -78,6 +78,11 @@ class CallProgress:
 def ends_call(decision: Decision) -> bool:
     """Whether neither the tool nor the undo of a call has work left after this decision."""
     return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not decision.unsettled
+
+
+def lacks_epoch(decision: Decision) -> bool:
+    """Whether the decision reports a late effect, and could not dispatch its undo because no epoch was left."""
+    return decision.orphaned_effect and decision.unsettled and decision.dispatch is None
 
 
 def asks_for_new_undo(decision: Decision) -> bool:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 
-from epochfence.call_view.progress import CallProgress, asks_for_new_undo, ends_call
+from epochfence.call_view.progress import CallProgress, asks_for_new_undo, ends_call, lacks_epoch
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionFacts, facts_of
@@ -60,6 +60,8 @@ class UnfinishedCall(CallProgress):
     """The decision that has opened it, until this process has checked whether its tool has started."""
     released: CommittedDecision | None = None
     """The decision with the live compensation."""
+    reopened_by: CommittedDecision | None = None
+    """The decision about a late answer that has brought the call back after it was closed or left to an operator."""
     is_refused: bool = False
     """This process has found that another try of the undo cannot help."""
     look_again_ms: int = 0
@@ -71,6 +73,11 @@ class UnfinishedCall(CallProgress):
     def had_no_effect(self) -> bool:
         """Whether its tool has said so for all tries. Another start of an idempotent tool may still have an effect."""
         return self.has_failed_late and (self.finishes or not self.tool.idempotent)
+
+    @property
+    def awaits_epoch(self) -> bool:
+        """Whether a fence must ask for an epoch, in which it can undo or keep a late answer's effect."""
+        return self.needs_epoch and (self.tool.undo is not None or self.finishes)
 
     @property
     def timeouts_ms(self) -> tuple[int, int]:
@@ -205,13 +212,12 @@ class OpenCalls:
         call = self.calls.get(decision.call_id)
         if decision.dispatch is not None:
             call = self._released(call, found, decision.dispatch)
-        elif call is None and decision.unsettled and finished_by(decision) is not None:
-            call = self._answered_after_its_alarm(found)
+        elif call is None and lacks_epoch(decision):
+            call = self._reopen(found)
         if call is None:
             return None
         call.changed.set()
         if ends_call(decision):
-            self._note_silence(call)
             self.drop(call)
             return None
         call.take(decision, found.timestamp_ms)
@@ -221,6 +227,7 @@ class OpenCalls:
 
     def drop(self, call: UnfinishedCall) -> None:
         """No process has work left for the call."""
+        self._note_silence(call)
         del self.calls[call.call_id]
         self.forget_if_over(call.call_id)
 
@@ -228,16 +235,20 @@ class OpenCalls:
         if call.tool.finishes and not call.finishes and not is_undo(call.call_id):
             self.older_replicas.note_call(call.tool.name, opened_ms)
 
-    def _answered_after_its_alarm(self, found: CommittedDecision) -> UnfinishedCall | None:
-        """Take up a finishing call that was escalated, and whose answer has come after all."""
+    def _reopen(self, found: CommittedDecision) -> UnfinishedCall | None:
+        """Take up a call whose late answer has found no epoch left. None if only an operator can act on it."""
         decision = found.decision
         tool = self.tools.get(decision.tool or "")
         if tool is None or decision.incarnation is None:
             return None
+        finishes = finished_by(decision) is not None
+        if tool.undo is None and not finishes:
+            return None
         token = FenceToken(decision.incarnation, decision.live_epoch)
         place = found.partition, found.offset
-        call = UnfinishedCall(decision.call_id, tool, token, place, tool.timeout_in_log_ms, None, finishes=True)
+        call = UnfinishedCall(decision.call_id, tool, token, place, tool.timeout_in_log_ms, None, finishes=finishes)
         call.given_up_ms = found.timestamp_ms
+        call.reopened_by = found
         self.calls[decision.call_id] = call
         return call
 

@@ -5,6 +5,7 @@ The compensator reads the decisions and runs the undos. This policy
 - closes a call whose tool has never started
 - fences a call that is still open shortly after its deadline, because a short program ends before the watchdog acts
 - retries an undo after its call is escalated, with exponential backoff
+- asks for a new epoch if a late answer has found none left, unless an operator has kept the call
 - lets an undo wait until its call has settled, and ends that wait if the process ends.
 """
 
@@ -26,6 +27,7 @@ from epochfence.calls.run_state import HEARTBEATS_APART_MS
 from epochfence.calls.skipped_calls import SkippedCalls
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.clients.attention import AttentionFunction
+from epochfence.clients.closing_lookup import may_be_kept_by_operator
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import OTHERS_FIRST_MS, CompensationRun, Compensator, NoAnswer
 from epochfence.clients.journal.interfaces import Journal
@@ -149,7 +151,8 @@ class CallRecovery(RecoveryPolicy):
         await self.until_current()
         call = self.live(run)
         was_closed = call.released is not None and call.released.decision.status is Status.COMMITTED
-        may_be_skipped = was_closed and self.compensator.has_skipped and since_ms < self._began_ms
+        was_released = was_closed or call.reopened_by is not None
+        may_be_skipped = was_released and self.compensator.has_skipped and since_ms < self._began_ms
         skipped = await self._skipped_calls.find_equal_calls(target, since_ms) if may_be_skipped else []
         others = [call_id for call_id in skipped if call_id != call.call_id]
         return self._unfinished.equal_calls_since(call.call_id, target, since_ms) + others
@@ -174,7 +177,8 @@ class CallRecovery(RecoveryPolicy):
             self.beside_the_undos(work)
         call = self._unfinished.take(found)
         decision = found.decision
-        if call is not None and decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION:
+        is_last_failure = decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION
+        if call is not None and is_last_failure and not call.awaits_epoch:
             if call.is_refused or (call.tool.undo is None and call.tool.lookup is None) or call.released is None:
                 self._unfinished.drop(call)
             elif self._closing_ms is None:
@@ -234,7 +238,7 @@ class CallRecovery(RecoveryPolicy):
 
     def _is_due(self, call: UnfinishedCall) -> bool:
         if call.needs_epoch:
-            return call.tool.undo is not None or call.finishes
+            return call.awaits_epoch
         if call.given_up_ms is not None or call.call_id in self._unfinished.followed:
             return False
         return call.runner in (self._calls.source, NOBODY) and self._calls.now_ms() >= max(
@@ -243,20 +247,36 @@ class CallRecovery(RecoveryPolicy):
 
     async def _fence(self, call: UnfinishedCall) -> None:
         """Ask for a new epoch: for a late answer that has found none left, or for a call whose process is silent."""
-        cause = Cause.OPERATOR
-        remark = ""
-        if call.needs_epoch and call.finishes:
-            remark = Why.LATE_ANSWER.value
-        if not call.needs_epoch:
-            cause = Cause.WATCHDOG
-            # The answer also sets the clock, so a process with a wrong clock ends no call of another.
-            alive_until_ms = await (self._in_doubt_until_ms(call) if call.finishes else self._beats_until_ms(call))
-            if call.tool.idempotent and not call.finishes:
-                alive_until_ms = max(alive_until_ms, await self._newest_try_until_ms(call))
-            call.look_again_ms = alive_until_ms + OVERDUE_AFTER_MS
-            if not self._is_due(call):
-                return
-        call.needs_epoch = False
+        if call.needs_epoch:
+            await self._fence_for_late_answer(call)
+            return
+        # The answer also sets the clock, so a process with a wrong clock ends no call of another.
+        alive_until_ms = await (self._in_doubt_until_ms(call) if call.finishes else self._beats_until_ms(call))
+        if call.tool.idempotent and not call.finishes:
+            alive_until_ms = max(alive_until_ms, await self._newest_try_until_ms(call))
+        call.look_again_ms = alive_until_ms + OVERDUE_AFTER_MS
+        if self._is_due(call) and not call.needs_epoch:
+            await self._send_timeout(call, Cause.WATCHDOG)
+
+    async def _fence_for_late_answer(self, call: UnfinishedCall) -> None:
+        """Only an operator's Timeout raises an epoch beyond `max_epochs`, so the fence sends one.
+
+        A kept call stays escalated: its answer probably reports the effect that the operator wanted to keep.
+        `needs_epoch` stays set until the log has answered, so that an outage of the log only delays the request.
+        """
+        late = call.reopened_by if call.released is None else None
+        is_left_to_operator = late is not None and await may_be_kept_by_operator(self._connection, late)
+        if not call.needs_epoch or self._unfinished.calls.get(call.call_id) is not call:
+            return  # another replica or an operator was first
+        if is_left_to_operator:
+            self._unfinished.drop(call)
+            return
+        token = call.token
+        await self._send_timeout(call, Cause.OPERATOR, Why.LATE_ANSWER.value if call.finishes else "")
+        if call.token == token:
+            call.needs_epoch = False
+
+    async def _send_timeout(self, call: UnfinishedCall, cause: Cause, remark: str = "") -> None:
         self._adopted.add(call.call_id)
         incarnation, epoch = call.token
         event = Timeout(
@@ -340,7 +360,9 @@ class CallRecovery(RecoveryPolicy):
 
     def leave_to_a_person(self, run: CompensationRun) -> NoReturn:
         """End a try of an undo that was refused. A caller may rely on the effect, so a try needs a new request."""
-        self._unfinished.drop(self.live(run))
+        call = self.live(run)
+        if not call.awaits_epoch:
+            self._unfinished.drop(call)
         self.compensator.abandon(run)
         raise NoAnswer
 
