@@ -56,7 +56,7 @@ PUBLIC_API = {
     """,
     "epochfence.clients.faust": "acting_on_dispatches decisions_topic event_topic",
     "epochfence.clients.journal.interfaces": "Journal",
-    "epochfence.clients.operator": "NothingToResolveError Operator Resolved",
+    "epochfence.clients.operator": "CallChangedError NothingToResolveError Operator Resolved",
     "epochfence.clients.token": """
         Carried FenceToken TokenError TokenMalformedError TokenMissingError from_headers from_mcp_meta to_headers
         to_mcp_meta

@@ -20,7 +20,7 @@ from typing import ClassVar, Self
 
 from epochfence.call_view.states import State, state_after, taken_back
 from epochfence.protocol.conventions import finishing, relations, remarks
-from epochfence.protocol.conventions.closings import Closer, closing_of, prepares_keeping
+from epochfence.protocol.conventions.closings import Closer, closing_of, is_sent_by_operator, prepares_keeping
 from epochfence.protocol.conventions.failed_undos import UndoFailure, has_no_undo, is_of_a_fence, undo_failure_of
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_reason
@@ -261,7 +261,7 @@ class CallView:
         if decision.status is None:
             return False
         self._take_position(decision)
-        if decision.reason is Reason.WRONG_INCARNATION:
+        if decision.reason is Reason.WRONG_INCARNATION or self._is_overruled(decision):
             return False
         if decision.verdict is Verdict.OPEN:
             self._take_opening(decision, event)
@@ -376,6 +376,18 @@ class CallView:
             self.was_not_final = True
 
     # ---- the compensator's answer -----------------------------------------------------------------------------------
+
+    def _is_overruled(self, decision: Decision) -> bool:
+        """Whether the decision rejects an OK that says nothing new. So the first of two operators wins.
+
+        A rejected OK still counts in two cases: an undo has run for a kept call, or an operator confirms an undo.
+        """
+        if decision.outcome is not Outcome.OK or decision.verdict is not Verdict.REJECT:
+            return False
+        if not is_sent_by_operator(decision):
+            return self.state is State.UNDONE and self.closed_by is Closer.PERSON
+        confirms_undo = self.closed_by is Closer.UNDO and closing_of(decision).by is Closer.PERSON
+        return not confirms_undo
 
     def _take_compensation(self, decision: Decision, event: Event | None) -> None:
         is_accepted = decision.verdict is not Verdict.REJECT

@@ -2,31 +2,41 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
+from epochfence.call_view.progress import ends_call
+from epochfence.clients.closing_lookup import find_last_step
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.connections.log_reader import reader_of
 from epochfence.clients.round_trip import NoSuchCallError, ask, end_tasks, new_id, question
-from epochfence.errors import EpochfenceError, UsageError, must_be_text
+from epochfence.errors import ClusterError, EpochfenceError, UsageError, must_be_text
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, signed_note
+from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID, prepares_keeping, signed_note
 from epochfence.protocol.conventions.remarks import DETAIL_CHARACTERS, Why
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, CommittedBy, Outcome, Reason, Status, Verdict
 from epochfence.stories import State, state_after
+from epochfence.stories.closings import describe_closing
 from epochfence.stories.sentences import is_named
 from epochfence.system.asyncio_compat import timeout
 
 _OPEN: dict[Status | None, str] = {Status.INFLIGHT: State.RUNNING, Status.COMPENSATING: State.BEING_UNDONE}
 _AT_ONCE = 500
 """The number of calls that are asked for at the same time."""
+_MAX_REQUESTS = 8
+"""Closing a call takes three requests at most, and one more for each epoch that another program raises meanwhile."""
 
 
 class NothingToResolveError(EpochfenceError):
     """The call is settled and has no effect to undo."""
+
+
+class CallChangedError(EpochfenceError):
+    """The call is not as the operator has reviewed it, so nothing was recorded."""
 
 
 class Resolved(NamedTuple):
@@ -118,8 +128,10 @@ class Operator:
         It dispatches the compensation again (protocol, row 13).
         """
         with self._connection.watch(call_id) as watch:
-            state = await self._ask_for_state(watch, call_id)
-            yield await self._send_fence(watch, state)
+            asked = await self._ask_for_state(watch, call_id)
+            fenced = await self._send_fence(watch, asked.decision)
+            await self._require_unsettled(fenced)
+            yield fenced
 
     async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
         """After `compensate_again`, keep the call among those that need an operator until its undo has succeeded.
@@ -156,75 +168,98 @@ class Operator:
         with self._connection.watch(call_id) as watch:
             changes = _Changes(watch)
             try:
-                state = await self._ask_for_state(watch, call_id)
-                fenced = await self._send_fence(changes, state)
+                asked = await self._ask_for_state(watch, call_id)
+                fenced = await self._send_fence(changes, asked.decision)
+                await self._require_unsettled(fenced)
             except EpochfenceError as error:
-                if changes.newest is not None and _is_closed(changes.newest.decision):
+                if changes.newest is not None and ends_call(changes.newest.decision):
                     return Resolved(call_id, changes.newest)
                 return Resolved(call_id, None, str(error))
             silence.begin()
             newest = changes.newest or fenced
-            while not _is_closed(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
+            while not ends_call(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
                 committed = await silence.next_decision(changes)
                 if committed is None:
                     break
                 newest = changes.newest or committed
             return Resolved(call_id, newest)
 
-    async def done(self, call_id: str, note: str = "") -> AsyncIterator[CommittedDecision]:
+    async def done(
+        self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
+    ) -> AsyncIterator[CommittedDecision]:
         """Say, in the place of the compensator, that the effect of the call is absent. Yields each decision.
 
-        1. Send an OK under the live token. It counts only if the live epoch is newer than the newest orphan.
-        2. If the call still waits, raise a new epoch. This also dispatches the compensation, which finds nothing to
-           undo.
-        3. Send the OK again under the new token.
-
-        For a reported effect, step 1 is left out, because the live epoch is older than the effect.
-        If somebody else closes the call in the same way meanwhile, that decision is yielded last.
-        """
-        remark = self._remark(Why.BY_HAND, note)
-        with self._connection.watch(call_id) as watch:
-            state = await self._ask_for_state(watch, call_id)
-            changes = _Changes(watch)
-            async for committed in changes.ending_in(State.UNDONE, self._close_as_undone(changes, state, remark)):
-                yield committed
-
-    async def _close_as_undone(self, watch: Watch, state: Decision, remark: str) -> AsyncIterator[CommittedDecision]:
-        if waits_for_a_person(state):
-            answered = await self._send_ok(watch, state, remark, new_id())
-            yield answered
-            if not waits_for_a_person(answered.decision):
-                return
-            state = answered.decision
-        fenced = await self._send_fence(watch, state)
-        yield fenced
-        yield await self._send_ok(watch, fenced.decision, remark, new_id())
-
-    async def keep(self, call_id: str, note: str = "") -> AsyncIterator[CommittedDecision]:
-        """Say that the effect of the call stays, and close the call. Yields each decision.
-
-        The event is an OK with the execution_id `kept`. The effect of a late result needs a newer epoch first. The
-        remark KEEPING tells compensators to ignore that epoch, so nothing is undone.
-        If somebody else closes the call in the same way meanwhile, that decision is yielded last.
+        The last decision says how the call stands. It is not this operator's if somebody else has closed the call
+        first, or if a late answer has come meanwhile. With `reviewed`, a record from `standing`, it raises
+        CallChangedError if the call has had a late answer or a new epoch since.
 
         Raises UsageError if the note is too long.
         """
-        remark = self._remark(Why.KEPT, note)
-        with self._connection.watch(call_id) as watch:
-            state = await self._ask_for_state(watch, call_id)
-            changes = _Changes(watch)
-            async for committed in changes.ending_in(State.KEPT, self._close_as_kept(changes, state, remark)):
-                yield committed
+        async for committed in self._close(call_id, self._remark(Why.BY_HAND, note), new_id(), reviewed):
+            yield committed
 
-    async def _close_as_kept(self, watch: Watch, state: Decision, remark: str) -> AsyncIterator[CommittedDecision]:
-        has_late_effect = state.status is not Status.ESCALATED or state.unsettled
-        if has_late_effect:
-            fenced = await self._send_fence(watch, state, Why.KEEPING)
-            yield fenced
-            if fenced.decision.verdict is not Verdict.FENCE:
-                return  # another program was first, and the live epoch may have an undo on its way
-            state = fenced.decision
-        yield await self._send_ok(watch, state, remark, KEPT_EXECUTION_ID)
+    async def keep(
+        self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
+    ) -> AsyncIterator[CommittedDecision]:
+        """Say that the effect of the call stays, and close the call. Yields and raises as `done`."""
+        async for committed in self._close(call_id, self._remark(Why.KEPT, note), KEPT_EXECUTION_ID, reviewed):
+            yield committed
+
+    async def _close(
+        self, call_id: str, remark: str, execution_id: str, reviewed: CallRecord | None
+    ) -> AsyncIterator[CommittedDecision]:
+        """Close a call with an OK. The first OK under a compensation key decides what the call's record says.
+
+        1. Send the OK under the live token. It closes the call if the live epoch is newer than the newest late effect.
+        2. Otherwise raise an epoch, with the remark that tells compensators to ignore it, and go back to step 1.
+
+        Step 2 never comes without need. So it always begins a new key, and two operators end up in the same epoch,
+        where the first wins. If each raised an epoch, the loser's stale OK could be the first under their common key.
+        """
+        with self._connection.watch(call_id) as watch:
+            asked = await self._ask_for_state(watch, call_id)
+            state = asked.decision
+            if reviewed is not None and _has_changed(reviewed, state):
+                closing = await self._describe_closing(asked)
+                raise CallChangedError(f"call {call_id!r} has changed since it was listed{closing and f' ({closing})'}")
+            needs_epoch = not waits_for_a_person(state) and not await self._is_being_closed(asked)
+            changes = _Changes(watch)
+            for _ in range(_MAX_REQUESTS):
+                if needs_epoch:
+                    answer = await self._send_fence(changes, state, Why.KEEPING)
+                else:
+                    answer = await self._send_ok(changes, state, remark, execution_id)
+                if changes.ending is None:
+                    await self._require_unsettled(answer)
+                yield answer
+                if changes.ending is not None:
+                    if changes.ending is not answer:
+                        yield changes.ending
+                    return
+                needs_epoch = not needs_epoch and answer.decision.live_epoch == state.live_epoch
+                state = answer.decision
+
+    async def _is_being_closed(self, asked: CommittedDecision) -> bool:
+        """Whether another operator has raised the live epoch of a reported effect, and has not sent the OK yet."""
+        if asked.decision.live_epoch == asked.decision.committed_epoch:
+            return False
+        step = await find_last_step(self._connection, asked)
+        return step is not None and prepares_keeping(step)
+
+    async def _require_unsettled(self, answer: CommittedDecision) -> None:
+        """Raise NothingToResolveError if the answer to a fence says that the call is closed. It names the operator."""
+        if answer.decision.reason is Reason.ALREADY_COMMITTED:
+            raise _nothing_to_resolve(answer.decision, await self._describe_closing(answer))
+
+    async def _describe_closing(self, later: CommittedDecision) -> str:
+        """Who has closed the call with an OK. Empty if the call is open, or the log does not tell."""
+        if later.decision.status is not Status.COMMITTED or later.decision.unsettled:
+            return ""
+        with suppress(ClusterError):
+            step = await find_last_step(self._connection, later)
+            if step is not None and step.outcome is Outcome.OK:
+                return describe_closing(step)
+        return ""
 
     def _remark(self, why: str, note: str) -> str:
         """The reason and the signed note, as `new_id` takes them. Raises UsageError if the note is too long."""
@@ -233,24 +268,22 @@ class Operator:
             raise UsageError(f"the note is too long: with your name it may have {DETAIL_CHARACTERS} characters")
         return f"{why}\n{detail}"
 
-    async def _ask_for_state(self, watch: Watch, call_id: str) -> Decision:
+    async def _ask_for_state(self, watch: Watch, call_id: str) -> CommittedDecision:
         """Ask the processor for the state of the call. Raises NoSuchCallError and NothingToResolveError.
 
         A call that may have a reported effect passes, because only the answer to a fence says whether it has one.
         """
-        asked = question(call_id, self._name, self._connection.now_ms())
-        decision = (await ask(self._connection, watch, asked, self._answer_timeout_ms)).decision
+        event = question(call_id, self._name, self._connection.now_ms())
+        asked = await ask(self._connection, watch, event, self._answer_timeout_ms)
+        decision = asked.decision
         if decision.status is None:
             raise NoSuchCallError(f"there is no call {call_id!r}: it was never opened, or it is forgotten")
         if not waits_for_a_person(decision) and not _may_have_reported_effect(decision):
             raise _nothing_to_resolve(decision)
-        return decision
+        return asked
 
     async def _send_fence(self, watch: Watch, state: Decision, why: str = "") -> CommittedDecision:
-        """Ask as an operator for a new epoch, and return the decision.
-
-        Raises NothingToResolveError for a settled call.
-        """
+        """Ask as an operator for a new epoch, and return the decision."""
         event = Timeout(
             new_id(why),
             state.call_id,
@@ -260,10 +293,7 @@ class Operator:
             self._name,
             self._connection.now_ms(),
         )
-        committed = await ask(self._connection, watch, event, self._answer_timeout_ms)
-        if committed.decision.reason is Reason.ALREADY_COMMITTED:
-            raise _nothing_to_resolve(committed.decision)
-        return committed
+        return await ask(self._connection, watch, event, self._answer_timeout_ms)
 
     async def _send_ok(self, watch: Watch, state: Decision, remark: str, execution_id: str) -> CommittedDecision:
         """Answer OK under the live token, in the place of a compensator, and return the decision."""
@@ -288,6 +318,8 @@ class _Changes(Watch):
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
         self.newest: CommittedDecision | None = None
+        self.ending: CommittedDecision | None = None
+        """The newest decision that ends an operator's work: it closes the call, or reports another late effect."""
 
     def __exit__(self, *_: object) -> None:
         """The owner of the watch closes it."""
@@ -297,15 +329,9 @@ class _Changes(Watch):
         committed = await self._watch.next()
         if state_after(committed.decision) is not None:
             self.newest = committed
+            if ends_call(committed.decision) or committed.decision.orphaned_effect:
+                self.ending = committed
         return committed
-
-    async def ending_in(self, goal: State, own: AsyncIterator[CommittedDecision]) -> AsyncIterator[CommittedDecision]:
-        """Yield an operator's own decisions, and then the one that has reached the goal if it is somebody else's."""
-        last = None
-        async for last in own:
-            yield last
-        if self.newest is not None and self.newest is not last and state_after(self.newest.decision) is goal:
-            yield self.newest
 
 
 class _Silence:
@@ -346,17 +372,21 @@ def _may_have_reported_effect(decision: Decision) -> bool:
     return decision.status is Status.COMMITTED and decision.committed_outcome is not Outcome.SUCCESS
 
 
-def _is_closed(decision: Decision) -> bool:
-    """Whether this decision has accepted an answer, and nothing is left for an operator."""
-    return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not waits_for_a_person(decision)
+def _has_changed(reviewed: CallRecord, state: Decision) -> bool:
+    """Whether an open call has had a late answer or a new epoch. A failed retry of its undo changes nothing."""
+    if state.incarnation != reviewed.incarnation:
+        return True
+    return state.live_epoch != reviewed.live_epoch or (state.unsettled and not reviewed.unsettled)
 
 
-def _nothing_to_resolve(decision: Decision) -> NothingToResolveError:
-    """The error for a call that needs no operator. It says how the call has ended, as far as one decision shows."""
+def _nothing_to_resolve(decision: Decision, closing: str = "") -> NothingToResolveError:
+    """The error for a call that needs no operator. `closing` says who has closed it, if that is known."""
     if decision.status is not Status.COMMITTED:
         outcome = _OPEN.get(decision.status, "failed")
+    elif closing:
+        outcome = closing
     elif decision.committed_by is CommittedBy.COMPENSATION:
-        outcome = "undone or kept"  # only an earlier decision says which
+        outcome = "undone or kept"
     elif decision.committed_outcome is Outcome.SUCCESS:
         outcome = "its tool succeeded"
     else:

@@ -127,7 +127,7 @@ def sentence(decision: Decision) -> str:
     elif state_after(decision) is State.KEPT:
         template = _KEPT[closing_of(decision).by]
     elif decision.verdict is Verdict.FENCE and prepares_keeping(decision):
-        return f"Fenced: epoch {decision.live_epoch} is live now, so that the effect can be kept. No undo runs."
+        return f"Fenced: epoch {decision.live_epoch} is live now, so that an operator can close the call. No undo runs."
     sentences = [
         template.format(
             live=decision.live_epoch,

@@ -66,8 +66,13 @@ def closing_of(ok: Decision) -> Closing:
     return Closing(Closer.PERSON, True)
 
 
+def is_sent_by_operator(ok: Decision) -> bool:
+    """Whether an operator has sent the OK that this decision answers, whatever has become of it."""
+    return remark_of(ok.input.event_id).why in (Why.BY_HAND, Why.KEPT)
+
+
 def prepares_keeping(decision: Decision) -> bool:
-    """Whether the decision answers a Timeout that only raises an epoch, in which an OK then keeps the effect."""
+    """Whether the decision answers a Timeout that only raises an epoch, in which an operator's OK closes the call."""
     return decision.input.event_id.startswith(_KEEPING)
 
 

@@ -24,7 +24,7 @@ class Why(StrEnum):
     KEPT_BY_THE_FENCE = "kept by the fence"
     """Marks an OK by which a fence keeps the late success of a call that it finishes."""
     KEEPING = "keeping"
-    """Marks the Timeout that raises an epoch for one of these two OKs. A compensator ignores its dispatch."""
+    """Marks the Timeout that raises an epoch for an operator's OK. A compensator ignores its dispatch."""
     FINISHED = "finished"
     """Marks a SUCCESS that ends a doubt. DETAIL is a `finishing.FinishedBy`."""
     LATE_ANSWER = "late answer"

@@ -1,0 +1,16 @@
+"""Says who has closed a call, for an operator who came second."""
+
+from epochfence.protocol.conventions.closings import Closer, closing_of
+from epochfence.protocol.decisions import Decision
+
+
+def describe_closing(ok: Decision) -> str:
+    """An accepted OK in a few words, such as `kept by operator ann: the customer has it`."""
+    closing = closing_of(ok)
+    if closing.by is Closer.UNDO:
+        return "undone by its undo"
+    if closing.by is Closer.FENCE:
+        return "kept by the fence"
+    action = "kept" if closing.effect_stays else "recorded as undone"
+    words = f"{action} by {closing.name or 'an operator'}"
+    return f"{words}: {closing.note}" if closing.note else words
