@@ -125,7 +125,7 @@ def test_resolve_takes_the_name_of_a_function_and_the_id_of_a_call_whose_undo_is
     assert "--keep" in advice
     assert "--apply" not in advice
     assert verb(folder, "resolve", shop.STUCK_UNDO, "--done").endswith("the call is undone\n")
-    assert "it is COMMITTED (undone or kept)" in verb(folder, "resolve", "silent", code=1)
+    assert "it is COMMITTED (undone by its undo)" in verb(folder, "resolve", "silent", code=1)
 
 
 def test_resolve_says_that_it_has_only_asked_for_the_undo(folder):

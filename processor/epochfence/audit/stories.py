@@ -3,7 +3,7 @@
 It holds the decisions about these calls in memory, and no others.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from math import inf
@@ -28,14 +28,18 @@ _MOST_QUOTINGS = 4
 """The id of an inner call contains the id of its outer call, quoted once more."""
 
 
-def read_stories(archive: Archive, call_ids: Collection[str], since_ms: int | None = None) -> list[Story]:
+def read_stories(
+    archive: Archive, call_ids: Collection[str], since_ms: int | None = None, last_seqs: Mapping[int, int] | None = None
+) -> list[Story]:
     """The stories of these calls, in the order of their beginnings. A call_id has one story for each incarnation.
 
     A succeeded call and the call that undoes it have one story, whichever of the two is asked for. With `since_ms`, a
-    call needs a decision from that time on; its story is whole all the same. Raises ClusterError if the cluster does
-    not answer, and LogError if one of the decisions cannot be read.
+    call needs a decision from that time on; its story is whole all the same. With `last_seqs`, the stories end at
+    this `seq` of each partition. Raises ClusterError if the cluster does not answer, and LogError if one of the
+    decisions cannot be read.
     """
-    stories = _read(archive, {*call_ids, *(undo_id(call_id) for call_id in call_ids if not is_undo(call_id))}, since_ms)
+    undo_ids = (undo_id(call_id) for call_id in call_ids if not is_undo(call_id))
+    stories = _read(archive, {*call_ids, *undo_ids}, since_ms, last_seqs)
     read = {(story.call_id, story.incarnation) for story in stories}
     lacking = {story.undoes for story in with_undos(stories) if story.undoes is not None}
     older = [story for story in _read(archive, lacking, None) if (story.call_id, story.incarnation) not in read]
@@ -121,7 +125,9 @@ def stories_in(decided: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
     return stories
 
 
-def _read(archive: Archive, call_ids: Collection[str], since_ms: int | None) -> list[Story]:
+def _read(
+    archive: Archive, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
+) -> list[Story]:
     """The stories of exactly these calls.
 
     If a call has opened before `since_ms`, its partition is read a second time, from the opening on.
@@ -138,6 +144,8 @@ def _read(archive: Archive, call_ids: Collection[str], since_ms: int | None) -> 
             known = {(decision.call_id, decision.incarnation) for decision in decisions}
             again = decisions_with_keys(archive, number, keys[number], _opened_ms(archive, number, min(earlier)))
             decisions = [decision for decision in again if (decision.call_id, decision.incarnation) in known]
+        if last_seqs is not None:
+            decisions = [decision for decision in decisions if decision.seq <= last_seqs[number]]
         stories += stories_in(with_events(archive, number, decisions))
     return [story for story in stories if story.has_state]
 

@@ -1,5 +1,6 @@
 """`epochfence resolve` closes one call, or all chosen calls, in the way that an operator says."""
 
+import asyncio
 import getpass
 import os
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequence
@@ -8,14 +9,17 @@ from typing import NamedTuple
 
 from epochfence.call_view import State, state_after
 from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, is_what_was_wanted
-from epochfence.clients.round_trip import NoSuchCallError
+from epochfence.clients.round_trip import NoSuchCallError, end_tasks
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import Outcome, Verdict
+from epochfence.stories.closings import describe_closing
 
 _NAMED_TOOLS = 8
+_CLOSED_AT_ONCE = 100
 
 OnDecision = Callable[[CommittedDecision], None]
 
@@ -36,9 +40,9 @@ class Resolution(Enum):
 
     def is_recorded_by(self, decision: Decision) -> bool:
         """Whether the last decision of `Resolver.resolve` has done what the operator asked for."""
-        if self is Resolution.KEEP:
-            return state_after(decision) is State.KEPT
-        return is_what_was_wanted(decision, done=self is Resolution.DONE)
+        if self is Resolution.UNDO_AGAIN:
+            return is_what_was_wanted(decision, done=False)
+        return state_after(decision) is self.goal
 
 
 class ResolvedCalls(NamedTuple):
@@ -60,6 +64,15 @@ def user_name() -> str:
         return os.environ.get("SUDO_USER") or getpass.getuser()
     except (KeyError, OSError):
         return f"with the user id {os.getuid()}"
+
+
+def explain_overtaking(last: Decision) -> str:
+    """Why an operator's request has not had its effect. `last` is the last decision of `Resolver.resolve`."""
+    if last.outcome is Outcome.OK and last.verdict is not Verdict.REJECT and not last.unsettled:
+        return f"call {last.call_id!r} was closed meanwhile: it was {describe_closing(last)}"
+    if last.orphaned_effect:
+        return f"call {last.call_id!r} is not closed: its tool has just reported a late effect. Check the backend again"
+    return f"call {last.call_id!r} is not resolved: another program has changed it. See `epochfence audit timeline`"
 
 
 def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
@@ -89,28 +102,41 @@ class Resolver:
             except (NothingToResolveError, NoSuchCallError):
                 raise error from None
 
-    async def resolve_all(self, calls: Sequence[CallRecord], without_undo: Container[str] = ()) -> ResolvedCalls:
+    async def resolve_all(
+        self,
+        calls: Sequence[CallRecord],
+        without_undo: Container[str] = (),
+        on_progress: Callable[[int], None] = lambda handled: None,
+    ) -> ResolvedCalls:
         """Resolve these calls, and wait for their undos. An error of one call does not stop the others.
 
-        A call of a tool `without_undo` that no compensator has answered is escalated again.
+        A call of a tool `without_undo` that no compensator has answered is escalated again. `on_progress` gets the
+        number of calls that are handled.
         """
-        call_ids = [record.call_id for record in calls if record.may_stand]
+        records = [record for record in calls if record.may_stand]
+        handled = 0
         closed = 0
         refusals = []
         unanswered = []
-        async for resolved in self._each(call_ids):
+        async for resolved in self._each(records):
+            handled += 1
+            on_progress(handled)
             if resolved.newest is None:
                 refusals.append(resolved.why_not)
                 continue
             self._on_decision(resolved.newest)
             newest = resolved.newest.decision
-            closed += state_after(newest) is self._resolution.goal
-            if newest.tool in without_undo and state_after(newest) is State.BEING_UNDONE:
+            state = state_after(newest)
+            if state is self._resolution.goal:
+                closed += 1
+            elif state is State.KEPT or self._resolution is not Resolution.UNDO_AGAIN:
+                refusals.append(explain_overtaking(newest))
+            elif newest.tool in without_undo and state is State.BEING_UNDONE:
                 unanswered.append(newest)
         for decision in unanswered:
             await self._operator.leave_to_a_person(decision)
-        waiting = len(call_ids) - closed - len(refusals)
-        return ResolvedCalls(len(calls), closed, len(calls) - len(call_ids), waiting, refusals)
+        waiting = len(records) - closed - len(refusals)
+        return ResolvedCalls(len(calls), closed, len(calls) - len(records), waiting, refusals)
 
     async def _resolve_exactly(self, call_id: str) -> Decision:
         last = None
@@ -119,23 +145,30 @@ class Resolver:
         assert last is not None, "each resolution yields a decision or raises"
         return last.decision
 
-    def _send(self, call_id: str) -> AsyncIterator[CommittedDecision]:
+    def _send(self, call_id: str, reviewed: CallRecord | None = None) -> AsyncIterator[CommittedDecision]:
         if self._resolution is Resolution.KEEP:
-            return self._operator.keep(call_id, self._note)
+            return self._operator.keep(call_id, self._note, reviewed=reviewed)
         if self._resolution is Resolution.DONE:
-            return self._operator.done(call_id, self._note)
+            return self._operator.done(call_id, self._note, reviewed=reviewed)
         return self._operator.compensate_again(call_id)
 
-    def _each(self, call_ids: Iterable[str]) -> AsyncIterator[Resolved]:
+    def _each(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
         if self._resolution is Resolution.UNDO_AGAIN:
-            return self._operator.compensate_all_again(call_ids)
-        return self._one_by_one(call_ids)
+            return self._operator.compensate_all_again(record.call_id for record in records)
+        return self._close_all(records)
 
-    async def _one_by_one(self, call_ids: Iterable[str]) -> AsyncIterator[Resolved]:
-        for call_id in call_ids:
+    async def _close_all(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
+        for start in range(0, len(records), _CLOSED_AT_ONCE):
+            tasks = [asyncio.create_task(self._close(record)) for record in records[start : start + _CLOSED_AT_ONCE]]
             try:
-                decisions = [committed async for committed in self._send(call_id)]
-            except EpochfenceError as error:
-                yield Resolved(call_id, None, str(error))
-            else:
-                yield Resolved(call_id, decisions[-1])
+                for task in tasks:
+                    yield await task
+            finally:
+                await end_tasks([task for task in tasks if not task.done()])
+
+    async def _close(self, record: CallRecord) -> Resolved:
+        try:
+            decisions = [committed async for committed in self._send(record.call_id, record)]
+        except EpochfenceError as error:
+            return Resolved(record.call_id, None, str(error))
+        return Resolved(record.call_id, decisions[-1])

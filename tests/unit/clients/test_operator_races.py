@@ -70,6 +70,6 @@ def test_closing_by_hand_agrees_with_the_timeline(stage, state, resolution):
             last = await Resolver(operator, resolution, "", shown.append).resolve(call_id)
             decisions = await decisions_of(log, call_id, lambda found: all(one.decision in found for one in shown))
         assert resolution.is_recorded_by(last) == (CallView.of(call_id, decisions).state is resolution.goal)
-        assert state_after(last) is (state if state is resolution.goal else None)
+        assert state_after(last) is state
 
     run(scene())

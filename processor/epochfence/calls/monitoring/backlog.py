@@ -59,13 +59,17 @@ class Backlog:
         return None
 
     def _new_call(self, decision: Decision) -> CallView | None:
-        """The view for a call's first decision off the usual path. A transaction or rollback counts by its calls."""
+        """The view for a call's first decision off the usual path.
+
+        A transaction or rollback counts by its calls, until it is escalated: then `audit find` lists it too.
+        """
         state = state_after(decision)
         if state is None or (not state.is_open and finished_by(decision) is None):
             return None
         tool = decision.tool or ""
         is_ours = tool in self._unfinished.tools or tool in self._unfinished.lacking_tools
-        if not is_ours or block_of(decision.call_id, tool) is not None:
+        is_block = block_of(decision.call_id, tool) is not None
+        if not is_ours or (is_block and state is not State.NEEDS_A_PERSON):
             return None
         known = self._unfinished.calls.get(decision.call_id)
         return CallView(decision.call_id, is_finishing=known is not None and known.finishes)

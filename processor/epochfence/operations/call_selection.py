@@ -1,0 +1,141 @@
+"""Selects the calls of a bulk `resolve`: those that the console and `audit find` show as escalated.
+
+A dry run ends with a *review token*. It holds the `seq` that the dry run had reached in each partition, so a later
+command can tell which calls the operator has seen, without any stored state:
+
+    12-3f.0.a1-5d41c0    12 calls; seq 0x3f, 0 and 0xa1; a checksum of these, the log and the filter
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from hashlib import sha256
+from typing import NamedTuple
+
+from epochfence.audit.archive import Archive
+from epochfence.audit.escalated_calls import CallsNeedingAPerson
+from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
+from epochfence.audit.time_ranges import TimeRange
+from epochfence.errors import UsageError
+from epochfence.protocol.records import CallRecord
+from epochfence.stories import Story
+from epochfence.stories.causes import has_cause
+from epochfence.wire.routing import key_of, partition_of
+
+_TOKEN = re.compile(r"([0-9]{1,12})-([0-9a-f]{1,16}(?:\.[0-9a-f]{1,16})*)-[0-9a-f]{6}")
+
+
+class CallFilter(NamedTuple):
+    """The options that select calls."""
+
+    tool: str | None
+    within: TimeRange
+    cause: str | None
+
+
+class EscalatedCall(NamedTuple):
+    """A call that needs an operator. For a success that is rolled back, `record` is that of its undo."""
+
+    partition: int
+    record: CallRecord
+    story: Story
+
+    @property
+    def seq(self) -> int:
+        """The `seq` of its newest decision. The table may be behind the story."""
+        if self.story.undo_call_id is not None:
+            return self.record.seq
+        return max(self.record.seq, self.story.seq)
+
+
+class Selection(NamedTuple):
+    """The selected calls, and the numbers of those that are left out."""
+
+    calls: list[EscalatedCall]
+    token: str
+    being_undone: int
+    """Calls of the tool and time whose effect may stand, and that are not escalated."""
+    unreviewed: int = 0
+    """Calls that were escalated or have changed after the review."""
+    missing: int = 0
+    """Reviewed calls that are closed or have changed."""
+
+
+class _Review(NamedTuple):
+    calls: int
+    seqs: Sequence[int]
+
+
+def select_calls(
+    archive: Archive, standing: Sequence[CallRecord], wanted: CallFilter, token: str | None = None
+) -> Selection:
+    """The escalated calls among `standing`, which `Operator.standing` has just returned for the filter's tool and time.
+
+    With a `token`, only those that its dry run has listed. Raises UsageError for the token of another selection.
+    """
+    review = None if token is None else _parse_token(token, archive, wanted)
+    escalated = _find_escalated(archive, standing)
+    calls = [call for call in escalated if wanted.cause is None or has_cause(call.story, wanted.cause)]
+    seqs = [0] * archive.facts.partition_count
+    for call in escalated:
+        seqs[call.partition] = max(seqs[call.partition], call.seq)
+    selection = Selection(
+        calls, _format_token(_Review(len(calls), seqs), archive, wanted), len(standing) - len(escalated)
+    )
+    if review is None:
+        return selection
+    reviewed = _keep_reviewed(archive, calls, dict(enumerate(review.seqs)), wanted.cause)
+    missing = max(review.calls - len(reviewed), 0)
+    return selection._replace(calls=reviewed, unreviewed=len(calls) - len(reviewed), missing=missing)
+
+
+def _find_escalated(archive: Archive, standing: Sequence[CallRecord]) -> list[EscalatedCall]:
+    """A record cannot show whether the last try of an undo still runs or has failed, so the decisions are read too."""
+    if not standing:
+        return []
+    waiting = CallsNeedingAPerson(archive)
+    waiting.refresh()
+    stories = {story.undo_call_id or story.call_id: story for story in waiting.stories}
+    return [
+        EscalatedCall(partition_of(key_of(record.call_id), archive.facts.partition_count), record, story)
+        for record in standing
+        if (story := stories.get(record.call_id)) is not None
+    ]
+
+
+def _keep_reviewed(
+    archive: Archive, calls: list[EscalatedCall], seqs: Mapping[int, int], cause: str | None
+) -> list[EscalatedCall]:
+    """A fence retries an escalated undo, so newer decisions need not be a change. Those calls are read as they were."""
+    newer = {call.record.call_id: call for call in calls if call.seq > seqs[call.partition]}
+    since_ms = max(0, min((call.record.opened_at_ms for call in newer.values()), default=0) - CLOCKS_DIFFER_MS)
+    then = {story.undo_call_id or story.call_id: story for story in read_stories(archive, newer, since_ms, seqs)}
+    changed = {call_id for call_id, call in newer.items() if not _is_same(then.get(call_id), call.story, cause)}
+    return [call for call in calls if call.record.call_id not in changed]
+
+
+def _is_same(then: Story | None, now: Story, cause: str | None) -> bool:
+    """Whether the call was listed as it is now, apart from further failures of its undo."""
+    if then is None or (cause is not None and not has_cause(then, cause)):
+        return False
+    return _list_facts(then) == _list_facts(now)
+
+
+def _list_facts(story: Story) -> tuple[object, ...]:
+    return story.state, story.changed_at_ms, story.incarnation, story.live_epoch, story.answered_at_ms
+
+
+def _format_token(review: _Review, archive: Archive, wanted: CallFilter) -> str:
+    start = f"{review.calls}-{'.'.join(f'{seq:x}' for seq in review.seqs)}"
+    signed = start, archive.facts.decisions_topic_id, wanted.tool, *wanted.within, wanted.cause
+    return f"{start}-{sha256(ascii(signed).encode()).hexdigest()[:6]}"
+
+
+def _parse_token(token: str, archive: Archive, wanted: CallFilter) -> _Review:
+    if match := _TOKEN.fullmatch(token):
+        review = _Review(int(match[1]), [int(seq, 16) for seq in match[2].split(".")])
+        if _format_token(review, archive, wanted) == token:
+            return review
+    raise UsageError(
+        "--reviewed does not fit this log, --tool, --cause, --since and --until. Nothing was changed: "
+        "run the command without --reviewed and --apply, and copy the command that it prints"
+    )

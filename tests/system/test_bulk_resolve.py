@@ -1,0 +1,127 @@
+"""`epochfence resolve` for many calls, on a log in a file: its dry run, and the command that the dry run prints."""
+
+import json
+import shlex
+from contextlib import asynccontextmanager
+
+import pytest
+
+from epochfence.clients import Planner, Terms, connect
+from epochfence.clients.operator import CallChangedError, Operator
+from epochfence.clients.round_trip import ask, new_id
+from epochfence.protocol.events import Compensation
+from epochfence.protocol.vocabulary import Outcome
+from tests.support.contract.planner import LONG_MS
+from tests.support.logs.file_log import address, end_processors, run
+from tests.support.processes.verbs import run_verb
+
+
+class Shop:
+    """Stages calls of `charge`, and answers their undos by hand."""
+
+    def __init__(self, connection, planner, log):
+        self.operator = Operator(connection, "ann")
+        self._connection = connection
+        self._planner = planner
+        self._log = log
+        self._permits = {}
+
+    async def give_up(self, call_id, max_epochs=2):
+        terms = Terms(max_epochs=max_epochs)
+        self._permits[call_id] = await self._planner.open("charge", call_id=call_id, timeout_ms=LONG_MS, terms=terms)
+        await self._planner.timeout(self._permits[call_id])
+
+    async def answer_undo(self, call_id, error=None):
+        outcome, why = (Outcome.OK, "") if error is None else (Outcome.UNKNOWN, f"error: {error}")
+        token = 2, self._permits[call_id].incarnation
+        event = Compensation(new_id(why), call_id, *token, new_id(), outcome, None, "shop", self._connection.now_ms())
+        with self._connection.watch(call_id) as watch:
+            await ask(self._connection, watch, event, LONG_MS)
+
+    async def escalate(self, call_id, error="OSError"):
+        await self.give_up(call_id)
+        await self.answer_undo(call_id, error)
+
+    async def succeed_late(self, call_id):
+        await self._planner.complete(self._permits[call_id], b"charged")
+
+    def run(self, *words, code=0):
+        done = run_verb(*words, "--log", self._log)
+        assert done.returncode == code, done.stderr
+        return done.stdout.decode(), done.stderr.decode()
+
+    def find(self, outcome):
+        lines = self.run("audit", "find", "--outcome", outcome, "--json")[0].splitlines()
+        return {json.loads(line)["call_id"] for line in lines}
+
+
+@pytest.fixture
+def open_shop(tmp_path):
+    @asynccontextmanager
+    async def opened():
+        async with connect(address(tmp_path)) as connection, Planner(connection) as planner:
+            yield Shop(connection, planner, address(tmp_path))
+
+    yield opened
+    end_processors(tmp_path / "agent.epochfence")
+
+
+def test_only_escalated_calls_are_listed_and_closed(open_shop):
+    async def scenario():
+        async with open_shop() as shop:
+            await shop.escalate("escalated")
+            # In the table, the last try of a clean-up looks the same before and after it fails.
+            for call_id, max_epochs in (("late", 8), ("last try", 3)):
+                await shop.give_up(call_id, max_epochs)
+                await shop.answer_undo(call_id)
+                await shop.succeed_late(call_id)
+
+            listed, remarks = shop.run("resolve", "--tool", "charge", "--done", "--json")
+            assert {json.loads(line)["call_id"] for line in listed.splitlines()} == shop.find("needs-a-person")
+            assert "left out, because the undo is still under way: 2" in remarks
+
+            assert "1 of 1 calls are undone" in shop.run("resolve", "--tool", "charge", "--done", "--apply")[1]
+            assert shop.find("being-undone") == {"late", "last try"}
+
+    run(scenario)
+
+
+def test_the_printed_command_touches_only_the_reviewed_calls(open_shop):
+    async def scenario():
+        async with open_shop() as shop:
+            for call_id in ("unchanged", "retried", "answers late", "closed by ann"):
+                await shop.escalate(call_id)
+            await shop.escalate("gets the cause", "KeyError")
+            choice = "--since", "1h", "--cause", "undo-failed-OSError"
+            command = shlex.split(shop.run("resolve", *choice, "--keep", "--note", "it's fine")[0].splitlines()[-1])
+
+            await shop.escalate("new")
+            await shop.answer_undo("retried", "OSError")
+            await shop.answer_undo("gets the cause", "OSError")
+            await shop.succeed_late("answers late")
+            async for _ in shop.operator.done("closed by ann", "refunded"):
+                pass
+
+            assert "--reviewed does not fit" in shop.run(*command[1:], "--tool", "charge", code=2)[1]
+            applied = run_verb(*command[1:])
+            assert applied.returncode == 0, applied.stderr
+            assert b"escalated or changed after the review: 3" in applied.stderr
+            assert b"closed or changed since: 2" in applied.stderr
+            assert shop.find("kept") == {"unchanged", "retried"}
+            assert "recorded as undone by ann: refunded" in shop.run("resolve", "closed by ann", "--keep", code=1)[1]
+
+    run(scenario)
+
+
+def test_a_late_success_after_the_listing_is_not_closed_unseen(open_shop):
+    async def scenario():
+        async with open_shop() as shop:
+            await shop.escalate("order")
+            (record,) = await shop.operator.standing()
+            await shop.succeed_late("order")
+
+            with pytest.raises(CallChangedError):
+                await anext(shop.operator.done("order", reviewed=record))
+            assert [call.call_id for call in await shop.operator.standing()] == ["order"]
+
+    run(scenario)
