@@ -85,8 +85,7 @@ def state_of_record(record: CallRecord) -> State:
         return _OF_STATUS.get(record.status, State.NEEDS_A_PERSON)
     if record.committed_outcome is Outcome.SUCCESS:
         return State.DONE
-    is_for_every_effect = record.orphan_epoch != record.live_epoch
-    if record.cleanup_in_flight and is_for_every_effect and record.live_epoch < record.max_epochs:
+    if is_cleaning_up(record) and record.live_epoch < record.max_epochs:
         return State.BEING_UNDONE
     if record.cleanup_in_flight or record.may_stand or record.has_flagged_effect:
         return State.NEEDS_A_PERSON
@@ -95,6 +94,11 @@ def state_of_record(record: CallRecord) -> State:
     if was_kept(record):
         return State.KEPT
     return State.UNDONE
+
+
+def is_cleaning_up(record: CallRecord) -> bool:
+    """Whether the committed call has an unanswered compensation that covers every late effect."""
+    return record.cleanup_in_flight and record.orphan_epoch != record.live_epoch
 
 
 def taken_back(of_undo: State) -> State:

@@ -32,6 +32,7 @@ from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import Head
 from epochfence.protocol.snapshot import mark_of
+from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories.rejections import RejectionKind, count_rejections, is_sender_fault, rejection_kind
 from epochfence.wire.codec import (
     DecisionEncoder,
@@ -59,6 +60,8 @@ class CommitResult(NamedTuple):
     """How many inputs of misconfigured senders it has rejected."""
     repeated_undos: int = 0
     """How many of its decisions show that an undo ran twice."""
+    escalated: tuple[tuple[str, int], ...] = ()
+    """The call_id and live epoch of each decision with the verdict ESCALATE."""
 
 
 @dataclass(slots=True)
@@ -142,6 +145,7 @@ class PartitionTask:
         self._fell_back = 0
         self._doubts_ended: list[DoubtEnd] = []
         self._rejected: dict[RejectionKind, int] = {}
+        self._escalated: list[tuple[str, int]] = []
         self._undos = RepeatedUndos()
         self._repeated_undos = 0
         self.blocked_by: ClusterError | None = None
@@ -257,6 +261,8 @@ class PartitionTask:
             count_rejections(self._rejected, rejection_kind(decision.reason, at.topic, event))
         if doubt_end := doubt_end_of(decision):
             self._doubts_ended.append(doubt_end)
+        if decision.verdict is Verdict.ESCALATE:
+            self._escalated.append((decision.call_id, decision.live_epoch))
         if record.input == _COMPENSATIONS and self._undos.take(decision):
             self._repeated_undos += 1
         if decision.call_seq or not is_about_ledger(decision):
@@ -370,7 +376,13 @@ class PartitionTask:
         elif self._sealed is not None:
             self._lag.add(self._changes)
         committed = CommitResult(
-            self._ended, self._decided, self._fell_back, self._doubts_ended, self._rejected, self._repeated_undos
+            self._ended,
+            self._decided,
+            self._fell_back,
+            self._doubts_ended,
+            self._rejected,
+            self._repeated_undos,
+            tuple(self._escalated),
         )
         self._begin_transaction()
         if self._sealed is not None:
@@ -404,6 +416,7 @@ class PartitionTask:
         self._decided = {}
         self._fell_back = 0
         self._doubts_ended = []
+        self._escalated = []
         self._rejected = {}
         self._repeated_undos = 0
         if self._fused is not None:

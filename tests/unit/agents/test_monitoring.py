@@ -5,6 +5,7 @@ import inspect
 import logging
 import re
 import threading
+from contextlib import suppress
 from functools import partial
 from uuid import uuid4
 
@@ -93,6 +94,18 @@ async def test_a_rollback_is_logged_and_counted_by_its_calls(shop, lines):
     shop.undo_fails = lambda undo: False
     await rolling_back
     assert lines(f"call_id={shop.ids[0]}") == ["INFO a call is being rolled back", "INFO a call is undone"]
+
+
+@scene
+async def test_the_escalated_calls_are_those_that_an_operator_must_resolve(shop):
+    fence, add = await shop.replica(undo=None, resource=None, before=None)
+    with suppress(KeyError):
+        async with fence.transaction("order"):
+            await shop.ask(fence, add, "a")
+            raise KeyError
+    await asyncio.sleep(600)
+    assert any(call_id.startswith("transaction/") for call_id in shop.for_a_person())
+    assert fence.health().escalated_calls == len(shop.for_a_person())
 
 
 @scene

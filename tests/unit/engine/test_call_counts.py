@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from epochfence.audit.stories import stories_in
 from epochfence.engine.process.call_counts import CallCounts
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.running_hash import RunningChain
@@ -74,6 +75,12 @@ class Recount:
         decisions = (decoder.decision(record.value) for record in self.log.topics[FACTS.decisions_topic])
         return Counter((said.verdict, said.reason, said.orphaned_effect) for said in decisions)
 
+    def escalated_in_the_audit(self) -> int:
+        decoder = OutputDecoder(NoLookup())
+        decided = ((decoder.decision(record.value), None) for record in self.log.topics[FACTS.decisions_topic])
+        newest = {story.call_id: story for story in stories_in(decided)}
+        return sum(newest[call_id].state == "needs a person" for call_id in self.table)
+
     def counted(self, standing: CallCounts) -> tuple[int, int, int, int, int | None]:
         may_stand = standing.may_stand()
         assert may_stand.keys() <= {"reserve"}
@@ -123,13 +130,14 @@ def test_the_counts_are_those_of_what_is_committed(seed: int) -> None:
         else:
             recount.log.commit()
             committed = task.committed()
-            standing.committed(committed.ended)
+            standing.committed(committed.ended, committed.escalated)
             recount.decided += committed.decided
             forgotten += len(committed.ended.forgotten)
             recount.table.update(committed.ended.changed)
             for call_id in committed.ended.forgotten:
                 recount.table.pop(call_id, None)
         assert recount.counted(standing) == recount.recounted()
+        assert standing.needing_a_person().total() == recount.escalated_in_the_audit()
         # As after a restore: counted from the table alone.
         assert recount.counted(CallCounts(task.records)) == recount.recounted()
         names = ("open", "unsettled", "escalated", "may stand")

@@ -2,12 +2,16 @@
 
 It only gets committed changes, so an abort needs no undo. After a restore it counts the restored table. It looks at
 each changed record once, and never walks over the whole table.
+
+A record does not show whether the last try of a clean-up still runs or has failed. So a clean-up that began while this
+worker counted needs an operator only from its ESCALATE on. One from before a restore counts as failed.
 """
 
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
+from epochfence.call_view.states import is_cleaning_up
 from epochfence.engine.watchdog import is_open
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
@@ -30,28 +34,36 @@ class CallCounts:
         """The tool of each call whose effect may still exist."""
         self._for_a_person: set[str] = set()
         """The calls of `_may_stand` that need an operator. The others are being undone."""
+        self._failed_epochs: dict[str, int] = {}
+        """The newest epoch of an open call in which its undo may have failed for good."""
         self._tools: set[str] = set()
         """All tools that ever had such a call. They are reported as 0, so that an alert can end."""
-        self._observe(records)
+        self._observe(records, True)
 
-    def committed(self, ended: TableChanges) -> None:
-        """Take over the changes of a committed transaction."""
-        self._observe(ended.changed.values())
+    def committed(self, ended: TableChanges, escalated: Iterable[tuple[str, int]] = ()) -> None:
+        """Take over the changes of a committed transaction, and the (call_id, epoch) of its ESCALATE decisions."""
+        self._failed_epochs.update(escalated)
+        self._observe(ended.changed.values(), False)
         for call_id in ended.forgotten:
             self._may_stand.pop(call_id, None)  # a closed call is in no other count
             self._for_a_person.discard(call_id)
+            self._failed_epochs.pop(call_id, None)
 
-    def _observe(self, records: Iterable[CallRecord]) -> None:
+    def _observe(self, records: Iterable[CallRecord], is_restored: bool) -> None:
         for record in records:
             call_id = record.call_id
             if record.may_stand or record.has_flagged_effect:
                 self._may_stand[call_id] = record.tool
-                _keep(self._for_a_person, call_id, state_of_record(record) is State.NEEDS_A_PERSON)
+                if is_restored:
+                    self._failed_epochs[call_id] = record.live_epoch
+                _keep(self._for_a_person, call_id, self._needs_operator(record))
                 if len(self._tools) < TOOLS:
                     self._tools.add(record.tool)
             elif self._may_stand and self._may_stand.pop(call_id, None) is not None:
                 self._for_a_person.discard(call_id)
             if record.closed_at_ms is not None and record.closed:
+                if self._failed_epochs:
+                    self._failed_epochs.pop(call_id, None)
                 self._forget(call_id)
                 continue
             if is_open(record):
@@ -60,6 +72,11 @@ class CallCounts:
                 self._open.pop(call_id, None)
             _keep(self._unsettled, call_id, record.unsettled)
             _keep(self._escalated, call_id, record.status is Status.ESCALATED)
+
+    def _needs_operator(self, record: CallRecord) -> bool:
+        if is_cleaning_up(record) and self._failed_epochs.get(record.call_id) != record.live_epoch:
+            return False
+        return state_of_record(record) is State.NEEDS_A_PERSON
 
     def _forget(self, call_id: str) -> None:
         if call_id in self._open:

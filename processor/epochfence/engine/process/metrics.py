@@ -158,7 +158,7 @@ class Metrics(Collector):
         self.health.committed()
         counts = self._counts_of.get(number)
         if counts is not None:
-            counts.committed(committed.ended)
+            counts.committed(committed.ended, committed.escalated)
 
     def commit_took(self, seconds: float) -> None:
         """A commit has succeeded after this time."""
