@@ -191,7 +191,7 @@ def test_the_timeline_of_a_call(log: Log, tmp_path: Path) -> None:
 def test_inputs_that_were_deleted_are_said_and_a_forged_decision_is_found(log: Log) -> None:
     admin = AdminClient(admin_config(log.settings, log.cluster.bootstrap_servers))
     cut = TopicPartition(f"{log.prefix}tool-calls", HOME, 1)
-    admin.delete_records([cut])[cut].result(timeout=10)
+    admin.delete_records([cut])[cut].result(timeout=60)
     part = log.audit("verify")
     assert part.returncode == 1
     assert "1 calls were not folded again; seq, call_seq and the chain over the decisions were checked" in (

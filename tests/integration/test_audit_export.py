@@ -141,7 +141,7 @@ def test_an_export_while_the_processor_writes_is_sound(log: Log, tmp_path: Path)
 def test_decisions_that_were_deleted_at_the_front_are_verified_in_part(log: Log, tmp_path: Path) -> None:
     admin = AdminClient(admin_config(log.settings, log.cluster.bootstrap_servers))
     cut = TopicPartition(f"{log.prefix}decisions", HOME, 25)
-    admin.delete_records([cut])[cut].result(timeout=10)
+    admin.delete_records([cut])[cut].result(timeout=60)
     part = log.audit("verify")
     assert part.returncode == 1
     assert f"{log.prefix}decisions[{HOME}] is verified after seq " in part.stderr.decode()

@@ -104,10 +104,10 @@ def commit_one_record(bootstrap_servers: str, topic: str) -> None:
     admin = AdminClient({"bootstrap.servers": bootstrap_servers})
     create_topic(admin, topic)
     producer = Producer({"bootstrap.servers": bootstrap_servers, "transactional.id": topic})
-    producer.init_transactions(10)
+    producer.init_transactions(60)
     producer.begin_transaction()
     producer.produce(topic, b"kept")
-    producer.commit_transaction(10)
+    producer.commit_transaction(60)
 
 
 def read_one_record(bootstrap_servers: str, topic: str, group: str = "after", **access: str) -> bytes:

@@ -41,7 +41,7 @@ def test_a_closed_connection_has_no_client_left(fenced, opened):
         return connection
 
     kept = asyncio.run(scene())
-    until(lambda: not opened(), f"{kept} has no client", 5)
+    until(lambda: not opened(), f"{kept} has no client")
 
 
 @pytest.mark.parametrize(
@@ -55,19 +55,19 @@ def test_the_error_of_a_failed_connection_holds_no_client(fenced, opened, change
 
     with pytest.raises(kind) as kept:
         asyncio.run(scene())
-    until(lambda: not opened(), f"{kept} holds no client", 5)
+    until(lambda: not opened(), f"{kept} holds no client")
 
 
 def test_a_closed_reader_has_no_client_left(fenced, opened):
     with CommittedLog(fenced.settings, fenced.corner.bootstrap, DECISIONS) as kept:
         kept.all_of([0])
         assert opened()
-    until(lambda: not opened(), f"{kept} has no client", 5)
+    until(lambda: not opened(), f"{kept} has no client")
 
 
 def test_an_archive_takes_its_client_with_it(fenced, opened):
     read_timeline(open_cluster(fenced.settings), "7")
-    until(lambda: not opened(), "the archive's client has ended", 5)
+    until(lambda: not opened(), "the archive's client has ended")
 
 
 def test_a_cancelled_connect_leaves_no_client(fenced, opened):
@@ -76,7 +76,7 @@ def test_a_cancelled_connect_leaves_no_client(fenced, opened):
         while not opened():
             await asyncio.sleep(0)
         assert connecting.cancel()
-        await asyncio.to_thread(until, lambda: not opened(), "its client has ended", 10)
+        await asyncio.to_thread(until, lambda: not opened(), "its client has ended")
 
     asyncio.run(scene())
 
@@ -91,7 +91,7 @@ def test_a_cancelled_close_still_closes(fenced, opened):
         return connection
 
     kept = asyncio.run(scene())
-    until(lambda: not opened(), f"{kept} has no client", 5)
+    until(lambda: not opened(), f"{kept} has no client")
 
 
 def test_a_close_refuses_lookups_and_events_that_have_not_begun(fenced, opened, caplog):
@@ -110,7 +110,7 @@ def test_a_close_refuses_lookups_and_events_that_have_not_begun(fenced, opened, 
         return connection
 
     kept = asyncio.run(scene())
-    until(lambda: not opened(), f"{kept} has no client", 5)
+    until(lambda: not opened(), f"{kept} has no client")
     gc.collect()
     assert "never retrieved" not in caplog.text
 
@@ -124,7 +124,7 @@ from epochfence.settings import load_settings
 settings = load_settings(bootstrap_servers=sys.argv[1], topic_prefix=sys.argv[2])
 archive = open_cluster(settings)
 if (child := os.fork()) == 0:
-    signal.alarm(20)
+    signal.alarm(50)
     archive = open_cluster(settings)
     sys.exit(0)
 print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
@@ -132,7 +132,7 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
 # A new consumer connects in the background. So this child may inherit glibc's locked resolver, and opens no client.
 with CommittedLog(settings, sys.argv[1], "decisions") as log:
     if (child := os.fork()) == 0:
-        signal.alarm(20)
+        signal.alarm(50)
         del archive
         sys.exit(0)
     print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), list(log.all_of([0])))

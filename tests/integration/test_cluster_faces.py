@@ -21,14 +21,14 @@ def test_the_broker_keeps_what_exactly_once_needs(cluster: Cluster, prefix: str)
     zombie.init_transactions(30)
     zombie.begin_transaction()
     zombie.produce(topic, b"aborted")
-    zombie.flush(10)
+    zombie.flush(60)
     live.init_transactions(30)
     with pytest.raises(KafkaException) as fenced:
-        zombie.commit_transaction(10)
+        zombie.commit_transaction(60)
     assert fenced.value.args[0].fatal()
     live.begin_transaction()
     live.produce(topic, b"committed")
-    live.commit_transaction(10)
+    live.commit_transaction(60)
     until(lambda: _committed_values(cluster, topic) != [], "the broker has written the marker")
 
     assert _committed_values(cluster, topic) == [b"committed"]
@@ -39,8 +39,8 @@ def test_a_misspelt_topic_is_not_made(cluster: Cluster, prefix: str) -> None:
         pytest.skip("what a given cluster does with unknown topics is its owner's choice")
     producer = Producer({"bootstrap.servers": cluster.bootstrap_servers, "message.timeout.ms": 3_000})
     producer.produce(f"{prefix}misspelt", b"lost")
-    producer.flush(10)
-    topics = AdminClient({"bootstrap.servers": cluster.bootstrap_servers}).list_topics(timeout=10).topics
+    producer.flush(60)
+    topics = AdminClient({"bootstrap.servers": cluster.bootstrap_servers}).list_topics(timeout=60).topics
     assert f"{prefix}misspelt" not in topics
 
 

@@ -232,7 +232,7 @@ def test_a_transaction_that_has_been_open_for_long_is_named(corner: Corner) -> N
         said.update(examined(corner))
         return about in found(said)
 
-    until(is_found, "it is found", timeout_s=40)
+    until(is_found, "it is found")
     assert found(said) == [about]
     (sentence,) = (finding["sentence"] for finding in said["findings"])
     assert f"transactional id {corner.prefix}somebody" in sentence

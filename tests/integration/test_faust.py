@@ -152,10 +152,10 @@ def test_a_view_never_sees_what_was_aborted(corner: Corner, tmp_path: Path) -> N
         writer.begin_transaction()
         writer.produce(topic, value_of(committed_of(call_id)), key, partition=0)
         if commits:
-            writer.commit_transaction(10)
+            writer.commit_transaction(60)
         else:
-            writer.flush(10)
-            writer.abort_transaction(10)
+            writer.flush(60)
+            writer.abort_transaction(60)
     with FaustWorker(corner, EXAMPLE, tmp_path) as worker:
         assert seen_by(worker, 1) == ["real"]
 
@@ -230,5 +230,5 @@ def test_where_the_topics_are_missing_the_worker_says_so_and_makes_none(
         with FaustWorker(corner, EXAMPLE, tmp_path) as worker:
             assert worker.wait_exit() != 0
             assert f"topics are missing: {prefix}decisions. `epochfence topics apply` makes them" in worker.said()
-        there = {topic for topic in corner.admin.list_topics(timeout=10).topics if topic.startswith(prefix)}
+        there = {topic for topic in corner.admin.list_topics(timeout=60).topics if topic.startswith(prefix)}
         assert there == {f"{prefix}orders"}

@@ -30,7 +30,7 @@ def settings(corner):
 
 
 def members(corner, group):
-    return corner.admin.describe_consumer_groups([group])[group].result(timeout=10).members
+    return corner.admin.describe_consumer_groups([group])[group].result(timeout=60).members
 
 
 def late_consumer(corner, found, *, fails=False):

@@ -167,9 +167,9 @@ def test_a_new_producer_sends_the_unsent_events_of_the_old_one_in_their_order(
         for number in range(50):
             producer.produce(corner.prefix + "results", b"%d" % number, b"key", part, delivered)
         if part == 0:
-            producer.flush(10)
+            producer.flush(60)
             producer._producer.has_forgotten = True  # type: ignore[attr-defined]
-    producer.flush(10)
+    producer.flush(60)
     assert told == [(None, offset) for offset in range(50)] * 2
     assert [[int(record.value or b"") for record in part] for part in corner.read("results")] == [list(range(50))] * 2
 

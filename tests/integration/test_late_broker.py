@@ -62,7 +62,7 @@ def late_retention(topics, name):
 
 def ask_the_late_broker(admin):
     """The client asks the broker that the metadata name as the controller, and Kafka names a random one."""
-    until(lambda: admin.list_topics(timeout=10).controller_id == LATE, "the client asks the late broker")
+    until(lambda: admin.list_topics(timeout=60).controller_id == LATE, "the client asks the late broker")
 
 
 def holds_at_the_late_broker(admin, scene):
@@ -154,7 +154,7 @@ def test_fix_config_also_waits_for_a_correction_that_another_has_just_made(topic
     compare, afterwards = topic_setup._compare_settings, []
 
     def after_the_other(admin, *arguments):
-        until(lambda: admin.list_topics(timeout=10).controller_id != LATE, "the client asks the other broker")
+        until(lambda: admin.list_topics(timeout=60).controller_id != LATE, "the client asks the other broker")
         entry = ConfigEntry("retention.ms", "-1", incremental_operation=AlterConfigOpType.SET)
         resource = ConfigResource(ResourceType.TOPIC, topics.prefix + "results", incremental_configs=[entry])
         admin.incremental_alter_configs([resource])[resource].result(60)

@@ -95,7 +95,7 @@ def test_the_effects_that_stand_after_a_kill_are_the_calls_that_count_as_done(
 
 def test_a_late_answer_in_the_log_outlives_the_daemon(tmp_path: Path) -> None:
     """Only the answer says what to undo, and the daemon that has heard it is killed before it could."""
-    with Fence(tmp_path / "own", TOOLS, **log_in_file(tmp_path)) as fence:
+    with Fence(tmp_path / "own", TOOLS, linger_s=600, **log_in_file(tmp_path)) as fence:
         victim = fence.client().__enter__()
         fence.let("no-undo")
         while "not started" in words(victim.call("book-late", seat="1", say_when="said")):
@@ -111,7 +111,8 @@ def test_a_late_answer_in_the_log_outlives_the_daemon(tmp_path: Path) -> None:
 
 def test_two_machines_with_one_config_undo_a_call_once(tmp_path: Path) -> None:
     log, data = log_in_file(tmp_path), tmp_path / "data"
-    with Fence(tmp_path / "a", TOOLS, data, **log) as one, Fence(tmp_path / "b", TOOLS, data, **log) as other:
+    one, other = (Fence(tmp_path / name, TOOLS, data, linger_s=600, **log) for name in "ab")
+    with one, other:
         with one.client() as ours, other.client() as theirs:
             while "not started" in words(theirs.call("book", seat="theirs")):
                 pass

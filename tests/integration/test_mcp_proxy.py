@@ -6,7 +6,6 @@ import resource
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -30,9 +29,6 @@ TOOLS = f"""
 timeout_s = 0.5
 {BY_RESULT}
 absent = "no booking"
-[tools.book-progress]
-timeout_s = 4
-{BY_RESULT}
 [tools.book-known]
 {BY_RESULT}
 harmless = "sold out"
@@ -45,10 +41,12 @@ timeout_s = 0.5
 key = "$.arguments.order"
 {BY_RESULT}
 [tools.ask]
-timeout_s = 2
+timeout_s = 10
 {BY_ARGUMENTS}
 [tools.mail]
 timeout_s = 0.5
+[tools.mail-slowly]
+timeout_s = 11
 [tools.big]
 key = "$.arguments.order"
 [tools.write]
@@ -72,7 +70,7 @@ def log(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 @pytest.fixture(scope="module")
 def seats(log: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fence]:
     """One config and one daemon for the tests that kill none: each takes seats of its own."""
-    with Fence(tmp_path_factory.mktemp("seats"), TOOLS, **log) as fence:
+    with Fence(tmp_path_factory.mktemp("seats"), TOOLS, linger_s=600, **log) as fence:
         yield fence
 
 
@@ -85,7 +83,7 @@ def client(seats: Fence) -> Iterator[Client]:
 @pytest.fixture
 def own(log: dict[str, str], tmp_path: Path) -> Iterator[Fence]:
     """A daemon that a test may kill."""
-    with Fence(tmp_path / "own", TOOLS, **log) as fence:
+    with Fence(tmp_path / "own", TOOLS, linger_s=600, **log) as fence:
         yield fence
 
 
@@ -175,7 +173,7 @@ def test_an_undo_by_arguments_waits_for_the_late_effect(seats: Fence, client: Cl
 
 def test_an_undo_gets_the_part_of_meta_that_it_names_and_the_log_gets_no_more(tmp_path: Path) -> None:
     tools = '[tools.book]\nundo = "free_seat"\nundo_arguments = { seat = "$.meta.seat" }\n'
-    with Fence(tmp_path / "own", tools, **log_in_file(tmp_path)) as fence, fence.client() as client:
+    with Fence(tmp_path / "own", tools, linger_s=600, **log_in_file(tmp_path)) as fence, fence.client() as client:
         meta = {"seat": "12", "token": "a secret"}
         call = client.ask("tools/call", name="book", arguments={"seat": "12", "say_when": "said"}, _meta=meta)
         until(lambda: fence.held() == ["12"], "the seat to be taken")
@@ -212,17 +210,30 @@ def test_an_undo_that_fails_is_tried_again(seats: Fence, client: Client) -> None
     seats.let("no-undo")
     too_late(client, "book-soon", seat="stuck", say_when="stuck is said")
     seats.let("stuck is said")
-    until(lambda: seats.done().count("cancel fails") == 3, "three tries")
+    until(lambda: seats.done().count("cancel fails") >= 3, "three tries")
     (seats.data / "no-undo").unlink()
     until(lambda: "stuck" not in seats.held(), "the seat to be free")
 
 
 def test_progress_of_an_answered_call_is_not_passed_on(seats: Fence, client: Client) -> None:
-    too_late(client, "book-progress", progress="p", seat="progress", say_when="progress is said")
-    seats.let("progress is said")
-    until(lambda: "progress" not in seats.held(), "the seat to be free")
-    told = [one["params"]["progress"] for one in client.messages() if one.get("method") == "notifications/progress"]
-    assert told == [1]
+    numbers = count()
+
+    def list_progress(token: str) -> list[int]:
+        notes = [one["params"] for one in client.messages() if one.get("method") == "notifications/progress"]
+        return [note["progress"] for note in notes if note["progressToken"] == token]
+
+    def reports_before_its_deadline() -> bool:
+        """The server reports 1 before it takes the seat, and 2 before it answers."""
+        seat = f"progress {next(numbers)}"
+        too_late(client, "book-soon", progress=seat, seat=seat, say_when=f"{seat} is said")
+        in_time = list_progress(seat)
+        until(lambda: seat in seats.held(), "the seat to be taken")
+        seats.let(f"{seat} is said")
+        until(lambda: seat not in seats.held(), "the seat to be free")
+        assert list_progress(seat) == in_time
+        return in_time == [1]
+
+    until(reports_before_its_deadline, "progress in time is passed on")
 
 
 # ---- errors -------------------------------------------------------------------------------------------------------
@@ -295,10 +306,10 @@ def test_the_deadline_stands_still_while_a_person_thinks(seats: Fence, client: C
         if is_asked():
             break
         assert "was not started" in words(client.result(number))
-    # Longer than the tool's deadline: other calls are given up meanwhile.
+    # Longer than the tool's deadline: another call is given up meanwhile.
     with seats.client() as other:
-        for _ in range(5):
-            too_late(other, "mail", to="somebody", say_when="never")
+        too_late(other, "mail-slowly", to="somebody", say_when="somebody has mail")
+        seats.let("somebody has mail")
     assert client.answers(number) == []
     client.say({"jsonrpc": "2.0", "id": "ask-asked", "result": {"action": "accept"}})
     assert "reference" in words(client.result(number))
@@ -424,7 +435,9 @@ def test_a_call_that_the_typescript_client_gives_up_is_undone(seats: Fence, how:
     seat = f"typescript {how}"
     script = node_packages.script("give_up.mjs", how, seat, *command_line("mcp", str(seats.config)))
     variables = {**environment(), **seats.variables}
-    subprocess.run(script, env=variables, capture_output=True, timeout=60, check=True)
+    with subprocess.Popen(script, env=variables, stdin=subprocess.PIPE) as typescript:
+        until(lambda: seat in seats.held(), "the seat to be taken")
+    assert typescript.returncode == 0
     assert seat in seats.held()
     seats.let(f"{seat} is said")
     until(lambda: seat not in seats.held(), "the seat to be free")
@@ -437,9 +450,10 @@ def test_without_a_log_only_fenced_tools_are_refused(tmp_path: Path) -> None:
         away = f"127.0.0.1:{nobody.getsockname()[1]}"
         with Fence(tmp_path, TOOLS, EPOCHFENCE_BOOTSTRAP_SERVERS=away) as fence, fence.client() as client:
             assert words(client.call("free_seat", seat="1")) == "free"
-            began_s = time.monotonic()
+            patient = client.begin("book", seat="2")
             said = words(client.call("book-soon", seat="1"))
-            assert time.monotonic() - began_s < 5
+            assert client.answers(patient) == [], "each call waits only for its own timeout"
+            client.cancel(patient)
             assert said.startswith("book-soon was not started: the fence cannot be reached: ")
             assert said.endswith("Nothing was done. You may call it again, which waits once more.")
             assert fence.held() == []

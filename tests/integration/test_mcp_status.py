@@ -101,7 +101,7 @@ def test_observed_calls_complete_a_guess_that_a_person_can_make_active(tmp_path:
 def test_a_first_run_needs_nothing_but_the_config(tmp_path: Path) -> None:
     """The log is a file where the user's data is, and a processor runs as long as it is needed."""
     places = {"XDG_DATA_HOME": str(tmp_path / "data"), "EPOCHFENCE_BROKER_DIR": str(tmp_path / "no-broker")}
-    with Fence(tmp_path / "own", BOOK, **places) as fence, fence.client() as client:
+    with Fence(tmp_path / "own", BOOK, linger_s=600, **places) as fence, fence.client() as client:
         late(client, "book", seat="1", say_when="said")
         fence.let("said")
         until(lambda: fence.held() == [], "the seat to be free")

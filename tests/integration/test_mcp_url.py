@@ -42,7 +42,7 @@ def server(tmp_path: Path) -> Iterator[Listening]:
 
 @pytest.fixture
 def fence(tmp_path: Path, server: Listening) -> Iterator[Fence]:
-    with Fence(tmp_path, TOOLS, url=server.url, **log_in_file(tmp_path)) as fence:
+    with Fence(tmp_path, TOOLS, url=server.url, linger_s=600, **log_in_file(tmp_path)) as fence:
         yield fence
 
 

@@ -168,8 +168,10 @@ def test_it_is_refused_while_a_processor_runs_and_leaves_the_group_at_once_when_
     assert "has members (main-0): stop every processor first" in said
     assert processor.stop() == 0
     assert repair(corner, "--apply") == (0, [f"partition {n}: nothing to repair" for n in range(4)], "")
+    group = f"{corner.prefix}processor"
+    assert corner.admin.describe_consumer_groups([group])[group].result(timeout=60).members == []
     processor.start()
-    processor.wait_ready(timeout_s=8)  # less than a member that is not forgotten yet would hold it up, and the start
+    processor.wait_ready()
     assert processor.stop() == 0
 
 
@@ -266,5 +268,5 @@ def has_its_partitions(corner: Corner) -> bool:
 
 def described(corner: Corner) -> ConsumerGroupDescription:
     group = f"{corner.prefix}processor"
-    group_described: ConsumerGroupDescription = corner.admin.describe_consumer_groups([group])[group].result(timeout=10)
+    group_described: ConsumerGroupDescription = corner.admin.describe_consumer_groups([group])[group].result(timeout=60)
     return group_described

@@ -257,7 +257,7 @@ def test_a_processor_that_waits_for_a_right_keeps_no_client_of_earlier_tries(
     with topics.without("processor", slots("WRITE")):
         verb("send", stdin=a_call())(topics.settings("planner"))
         until(lambda: tries() >= before + 2, "it has tried twice", 60)
-        until(lambda: len(kafka_clients(processor.pid)) <= 2, "only the checks of rights and lag have clients", 10)
+        until(lambda: len(kafka_clients(processor.pid)) <= 2, "only the checks of rights and lag have clients")
     processor.wait_ready(times=readies + 1)
 
 

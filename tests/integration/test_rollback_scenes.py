@@ -14,6 +14,9 @@ from tests.support.logs import file_log
 from tests.support.servers.fenced import fence as fence_on
 from tests.support.waiting import eventually
 
+HELD_BACK_S = 8
+"""The timeout of a tool in the scenarios that wait for the deadline of a call or of a crashed undo."""
+
 
 class Shop:
     """Rows of numbers. Each replica has a connection of its own, and a tool whose undo writes the old row back."""
@@ -33,7 +36,7 @@ class Shop:
             self.undone.append(undo.args["row"])
             self.rows[undo.args["row"]] = undo.before
 
-        usual = {"undo": put_back, "timeout": 8, "settle": 0.5, "no_effect": ValueError}
+        usual = {"undo": put_back, "timeout": 60, "settle": 0.5, "no_effect": ValueError}
 
         @fenced(resource=lambda args: args["row"], before=lambda args: self.rows[args["row"]], **usual | options)
         async def add(row: str, amount: int = 1) -> int:
@@ -118,7 +121,7 @@ def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(p
             return await append(event)
 
         async def crashes(name, requests):
-            async with Fence.open([add := shop.tool()], connection=doomed, name=name) as fence:
+            async with Fence.open([add := shop.tool(timeout=HELD_BACK_S)], connection=doomed, name=name) as fence:
                 await shop.book(fence, add, [f"{name} a", f"{name} b"], name)
                 left[name] = requests
                 await fence.rollback(name)
@@ -131,7 +134,7 @@ def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(p
         try:
             for name in names:
                 await crashed[name].wait()
-                await shop.open(shop.tool(), connection=surviving, name=name)
+                await shop.open(shop.tool(timeout=HELD_BACK_S), connection=surviving, name=name)
             standing = {f"{name} {row}": 1 for name in names.keys() - durable for row in "ab"}
             await eventually(lambda: shop.changed == standing)
             assert left[f"agent-{45 + first}"] >= 0, "a rollback has more requests than this test tries"
@@ -151,7 +154,7 @@ def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(p
 
 def test_a_rollback_catches_a_call_in_flight_whose_effect_lands_afterwards(play):
     async def scene(shop):
-        (fence, add), (other, _) = await shop.replica(), await shop.replica()
+        (fence, add), (other, _) = [await shop.replica(timeout=HELD_BACK_S) for _ in range(2)]
         await shop.book(fence, add, "a")
         shop.may_land.clear()
         flying = asyncio.create_task(shop.book(fence, add, "b"))

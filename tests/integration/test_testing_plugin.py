@@ -131,7 +131,7 @@ def test_nothing_is_left_on_a_given_cluster(cluster: Cluster, tmp_path: Path) ->
     ran = pytest_of_a_user(tmp_path, **given(cluster))
     assert "1 passed" in ran.stdout, ran.stdout + ran.stderr
     prefix = (tmp_path / "prefix").read_text()  # others use the cluster too, and make and delete topics of theirs
-    topics = AdminClient({"bootstrap.servers": cluster.bootstrap_servers}).list_topics(timeout=10).topics
+    topics = AdminClient({"bootstrap.servers": cluster.bootstrap_servers}).list_topics(timeout=60).topics
     assert prefix
     assert [topic for topic in topics if topic.startswith(prefix)] == []
 

@@ -57,12 +57,12 @@ class Topics:
         delete_topic(self.admin, self.prefix + name)
 
     def counts(self) -> dict[str, int]:
-        there = self.admin.list_topics(timeout=10).topics
+        there = self.admin.list_topics(timeout=60).topics
         return {n.removeprefix(self.prefix): len(t.partitions) for n, t in there.items() if n.startswith(self.prefix)}
 
     def configs(self, name: str) -> dict[str, str]:
         (future,) = self.admin.describe_configs([ConfigResource(ResourceType.TOPIC, self.prefix + name)]).values()
-        return {entry.name: entry.value for entry in future.result(timeout=10).values()}
+        return {entry.name: entry.value for entry in future.result(timeout=60).values()}
 
 
 @pytest.fixture
@@ -205,7 +205,7 @@ def test_replication_that_is_not_as_told_is_named(topics: Topics) -> None:
 
 
 def test_more_copies_than_brokers_is_the_callers_mistake(topics: Topics) -> None:
-    brokers = len(topics.admin.list_topics(timeout=10).brokers)
+    brokers = len(topics.admin.list_topics(timeout=60).brokers)
     with pytest.raises(UsageError, match="could not create"):
         topics.apply(replication=max(3, brokers + 1))
 
@@ -217,7 +217,7 @@ def test_a_schema_that_is_gone_or_spoilt_is_named_and_written_again(topics: Topi
     producer.produce(topics.prefix + SCHEMAS, key=keys["result"], value=None)
     producer.produce(topics.prefix + SCHEMAS, key=keys["timeout"], value=b"not \xff a schema")
     producer.produce(topics.prefix + SCHEMAS, key=keys["decision"], value=schema_text("result"))
-    assert producer.flush(10) == 0
+    assert producer.flush(60) == 0
     assert {d.what for d in topics.check()} == {"schema result", "schema timeout", "schema decision"}
     topics.apply()
     assert topics.check() == []

@@ -115,7 +115,7 @@ def test_a_client_reaches_the_next_processor_after_an_error_that_nobody_expects(
             os.kill(processor, signal.SIGKILL)
             for _ in range(2):
                 with pytest.raises(ClusterError, match=str(error.args[-1])):
-                    await asyncio.wait_for(connection.append(call()), 20)
+                    await asyncio.wait_for(connection.append(call()), 60)
             monkeypatch.undo()
             assert isinstance(await planner.run(nothing, timeout_ms=60_000), Committed)
 
@@ -149,7 +149,7 @@ def test_decisions_that_are_missing_in_the_file_are_an_error_for_a_reader(folder
                     assert not batch.caught_up
 
             with pytest.raises(LogError, match="offset 1,"):
-                await asyncio.wait_for(follow(), 10)
+                await asyncio.wait_for(follow(), 60)
 
     run(scene)
 

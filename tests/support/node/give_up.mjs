@@ -1,6 +1,7 @@
-// Books a seat as the TypeScript SDK's client, and does not wait for the answer.
+// Books a seat as the TypeScript SDK's client, and gives the call up when its standard input ends.
 //
 //   node give_up.mjs timeout|abort|kill SEAT COMMAND [ARGUMENT...]
+import { readFileSync } from "node:fs";
 import { Client } from "@modelcontextprotocol/sdk/client/index.js";
 import { StdioClientTransport } from "@modelcontextprotocol/sdk/client/stdio.js";
 
@@ -11,12 +12,12 @@ await client.connect(transport);
 await client.callTool({ name: "book", arguments: { seat: `${seat}, in time` } });
 
 const stop = new AbortController();
-if (how === "abort") setTimeout(() => stop.abort("the user has pressed a key"), 500);
-if (how === "kill") setTimeout(() => process.kill(transport.pid, "SIGKILL") && process.exit(0), 500);
-const options = { signal: stop.signal, timeout: how === "timeout" ? 500 : 60_000 };
-try {
-  await client.callTool({ name: "book", arguments: { seat, say_when: `${seat} is said` } }, undefined, options);
-} catch (error) {
-  console.log(error.message);
-}
+const options = { signal: stop.signal, timeout: how === "timeout" ? 2_000 : 600_000 };
+const call = client.callTool({ name: "book", arguments: { seat, say_when: `${seat} is said` } }, undefined, options);
+const ended = call.catch((error) => console.log(error.message));
+await new Promise(setImmediate);
+readFileSync(0); // This also holds back the client's timeout.
+if (how === "abort") stop.abort("the user has pressed a key");
+if (how === "kill") process.kill(transport.pid, "SIGKILL") && process.exit(0);
+await ended;
 await client.close();

@@ -231,13 +231,13 @@ class Corner:
         """Let a topic have `count` partitions."""
         topic = self.prefix + name
         self._has_grown = True
-        self.admin.create_partitions([NewPartitions(topic, count)])[topic].result(timeout=10)
-        until(lambda: len(self.admin.list_topics(timeout=10).topics[topic].partitions) == count, f"{topic} has grown")
+        self.admin.create_partitions([NewPartitions(topic, count)])[topic].result(timeout=60)
+        until(lambda: len(self.admin.list_topics(timeout=60).topics[topic].partitions) == count, f"{topic} has grown")
 
     def delete_records(self, name: str, partition: int, before: int) -> None:
         """Delete the records of a topic's partition before an offset."""
         place = TopicPartition(self.prefix + name, partition, before)
-        self.admin.delete_records([place])[place].result(timeout=10)
+        self.admin.delete_records([place])[place].result(timeout=60)
 
     def end(self, name: str, partition: int, *, committed: bool = False) -> int:
         """The high watermark; with `committed` the last stable offset."""

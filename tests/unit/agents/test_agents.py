@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -416,14 +415,17 @@ def test_nothing_is_said_of_a_function_that_a_framework_has_left_behind_before_i
 
     @fenced(undo=free, timeout=30, settle=3_600)  # the fence closes without the last undo
     def book(room: int) -> str:
-        ends.wait(20)
+        has_begun.set()
+        ends.wait(60)
         held[this_call().idempotency_key] = room
         return "booked"
+
+    has_begun = threading.Event()
 
     def executes() -> str:
         copied = copy_context()
         threading.Thread(target=copied.run, args=[book, 12]).start()
-        time.sleep(0.1)
+        assert has_begun.wait(60)
         threading.Timer(0.3, ends.set).start()
         raise TimeoutError if gives_up == "timeout" else CancelledError
 

@@ -1,7 +1,7 @@
 """A call that a planner opened is run once, or it ends without harm: whatever is cancelled, away or dead meanwhile."""
 
 import asyncio
-import time
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -13,6 +13,7 @@ from epochfence.clients.outcomes import CallOutcome, Committed, Compensated, Com
 from epochfence.protocol.vocabulary import Outcome, Policy
 from epochfence.system import bulkhead
 from epochfence.testing import MemoryCluster, run
+from tests.support.waiting import eventually
 
 AWAY_S = 600
 
@@ -298,19 +299,22 @@ def test_a_plain_tool_that_waited_for_a_thread_until_its_deadline_is_not_begun(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     begun: list[str] = []
+    may_end = threading.Event()
     monkeypatch.setattr(bulkhead, "THREADS_OF_A_TOOL", 1)
 
     def slow(tool_run: ToolRun) -> None:
         begun.append(tool_run.call_id)
-        time.sleep(0.5)
+        may_end.wait(60)
 
     async def scene() -> None:
         cluster = MemoryCluster()
         async with cluster.connect() as connection:
             async with Planner(connection, "agent") as planner:
-                both = (planner.run(slow, call_id=call_id, timeout_ms=200) for call_id in ("1", "2"))
-                first, second = await asyncio.gather(*both)
-                assert isinstance(first, Compensating)
+                first = asyncio.create_task(planner.run(slow, call_id="1", timeout_ms=60_000))
+                await eventually(lambda: begun)
+                second = await planner.run(slow, call_id="2", timeout_ms=200)
+                may_end.set()
+                assert isinstance(await first, Committed)
                 assert isinstance(second, Failed | Compensating)  # its answer and its fence leave at the deadline
             (said,) = [found.decision for found in cluster.decisions("2") if found.decision.outcome is not None]
         assert begun == ["1"]

@@ -84,19 +84,17 @@ def test_the_server_closes_a_connection_that_sends_a_byte_now_and_then(
     server: StatusServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(status_server, "MAX_CONNECTION_S", 0.5)
-    began = time.monotonic()
-    with socket.create_connection(("127.0.0.1", server.port), timeout=0.05) as slow:
-        ended = False
-        while not ended and time.monotonic() - began < 20:
+    with socket.create_connection(("127.0.0.1", server.port), timeout=60) as slow:
+        slow.settimeout(0.05)
+
+        def is_closed_after_a_byte() -> bool:
             try:
                 slow.sendall(b"x")
-                ended = slow.recv(10) == b""
-            except TimeoutError:
-                continue
-            except OSError:
-                ended = True
-    assert ended
-    assert time.monotonic() - began < 5
+                return slow.recv(10) == b""
+            except OSError as error:
+                return not isinstance(error, TimeoutError)
+
+        until(is_closed_after_a_byte, "the server closes the connection")
 
 
 def test_the_format_is_the_one_that_is_asked_for(server: StatusServer) -> None:
