@@ -14,7 +14,7 @@ from epochfence.log.kafka.topic_setup import check_topics
 from epochfence.log.topics import CALL_TOPICS, load_topic_specs
 from epochfence.settings import load_settings
 from tests.support.logs.written_log import where
-from tests.support.processes import tutorial
+from tests.support.markdown import section
 from tests.support.processes.verbs import ROOT, run_verb, start_verb
 from tests.support.releases.earlier_version import EarlierProcessor, unpack_commit
 from tests.support.servers.corner import Corner
@@ -69,7 +69,7 @@ def test_an_old_log_grows_unevenly_and_then_moves_to_more_partitions(cluster, pr
         doctor = run_verb("doctor", *where(cluster, prefix))
         assert (doctor.returncode, b"pinned to 4 partitions" in doctor.stdout) == (0, True), doctor.stdout
 
-    steps = tutorial.section((ROOT / "docs/guides/partitions.md").read_text("utf-8"), "Move to more partitions")
+    steps = section((ROOT / "docs/guides/partitions.md").read_text("utf-8"), "Move to more partitions")
     lines = [
         line.replace("epochfence2.", f"{prefix}2.").replace("epochfence.", prefix)
         for line in re.findall(r"`epochfence (.*?)`", steps)

@@ -1,7 +1,6 @@
 """The agents among the examples, and the code of their page, run as a reader would run them: on a log in a file."""
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +9,7 @@ import pytest
 
 from tests.support.frameworks import python_with_google_adk
 from tests.support.logs import file_log
+from tests.support.markdown import blocks
 from tests.support.runner.suites import ROOT
 
 EXAMPLES = sorted((ROOT / "examples" / "agents").glob("on_*.py"))
@@ -46,9 +46,7 @@ def test_the_seat_that_came_too_late_is_free_again(program: Path, tmp_path: Path
 
 
 def test_the_code_of_the_page(tmp_path: Path) -> None:
-    (code,) = re.findall(
-        r"^```python\n(.*?)^```$", (ROOT / "docs/reference/agents.md").read_text(), re.MULTILINE | re.DOTALL
-    )
+    (code,) = blocks((ROOT / "docs/reference/agents.md").read_text(), "python")
     program = tmp_path / "page.py"
     program.write_text(code)
     assert run(program, tmp_path) == "seat 12 is yours\n"

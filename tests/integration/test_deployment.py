@@ -19,6 +19,7 @@ from epochfence.agents.metrics import FenceCollector
 from epochfence.clients import connect
 from epochfence.clients.confluent import SealedConsumer, consumer_config
 from epochfence.log.kafka.acls_by_role import Right
+from tests.support.markdown import blocks
 from tests.support.processes import tutorial
 from tests.support.processes.alert_rules import ALERTS, RULES, program
 from tests.support.processes.status import asked, get, samples
@@ -59,7 +60,7 @@ def pods(broker, tmp_path_factory):
 
 
 def produce_as_the_readme(broker, call_id):
-    program = tutorial.blocks(tutorial.README_ON_KAFKA, "python")[0].replace("order-7", call_id)
+    program = blocks(tutorial.README_ON_KAFKA, "python")[0].replace("order-7", call_id)
     subprocess.run([sys.executable, "-c", program], cwd=broker.folder("planner"), env=environment(), check=True)
 
 

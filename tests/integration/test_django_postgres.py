@@ -1,7 +1,6 @@
 """The manual's Django site on a real PostgreSQL, which restarts. Its tool, lookup and undo use the ORM."""
 
 import json
-import re
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
@@ -9,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from tests.support.logs.file_log import address, end_processors
+from tests.support.markdown import named_programs
 from tests.support.processes.verbs import ROOT, environment
 from tests.support.programs.django_desk import FILES
 from tests.support.servers.postgres import restartable
@@ -25,7 +25,7 @@ def start_postgres():
 
 @contextmanager
 def site(folder, database, undo):
-    (wsgi,) = re.findall(r"```python\n(# wsgi\.py.*?)```", (ROOT / "docs/guides/hosts.md").read_text(), re.DOTALL)
+    wsgi = named_programs((ROOT / "docs/guides/hosts.md").read_text())["wsgi.py"]
     (folder / "desk").mkdir()
     for name, code in (FILES | {"wsgi.py": wsgi}).items():
         (folder / name).write_text(code)

@@ -16,6 +16,7 @@ from epochfence.clients import Committed, Compensated, Failed, Permit, Planner, 
 from epochfence.clients.outcomes import CallOutcome
 from epochfence.protocol.vocabulary import Orphans
 from tests.support.logs import shop
+from tests.support.markdown import blocks
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import environment
 from tests.support.servers.fenced import Fenced
@@ -144,7 +145,7 @@ def test_the_reader_has_a_row_for_each_call_with_one_id(postgres: Postgres) -> N
 
 
 def test_the_program_of_the_planners_page_books_its_seat(fenced: Fenced, tmp_path: Path) -> None:
-    program, _ = tutorial.blocks((EXAMPLES.parent / "docs/clients/planner.md").read_text("utf-8"), "python")
+    program, _ = blocks((EXAMPLES.parent / "docs/clients/planner.md").read_text("utf-8"), "python")
     (tmp_path / "shown.py").write_text(program, "utf-8")
     assert "seat 12 is yours" in run(str(tmp_path / "shown.py"), fenced, tmp_path)
 

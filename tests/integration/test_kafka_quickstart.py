@@ -4,6 +4,7 @@ import subprocess
 
 import pytest
 
+from tests.support.markdown import blocks
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, command_line, environment
 from tests.support.servers import kafka_tools
@@ -32,7 +33,7 @@ def pipeline(cluster, tmp_path):
 
 def test_the_quickstart(pipeline, tmp_path):
     prefix, variables = pipeline
-    for program in tutorial.blocks(QUICKSTART, "python"):
+    for program in blocks(QUICKSTART, "python"):
         name = program.splitlines()[0].removeprefix("# ")
         (tmp_path / name).write_text(tutorial.with_prefix(program, prefix), "utf-8")
     page = QUICKSTART.replace("--topic epochfence.", f"--topic {prefix}")
@@ -43,12 +44,12 @@ def test_the_quickstart(pipeline, tmp_path):
 
 def test_each_step_of_the_readme_shows_something(pipeline, tmp_path):
     prefix, variables = pipeline
-    programs = tutorial.blocks(tutorial.README_ON_KAFKA, "python")
+    programs = blocks(tutorial.README_ON_KAFKA, "python")
     for name, program in zip(("produce.py", "consume.py", "test_readme.py"), programs, strict=True):
         (tmp_path / name).write_text(tutorial.with_prefix(program, prefix), "utf-8")
     outcome = programs[1].partition("  # ")[2].splitlines()[0]
     typed = f"$ python produce.py\n$ python consume.py\n{outcome}\n"
-    (replay,) = tutorial.blocks(tutorial.README_ON_KAFKA, "sh")
+    (replay,) = blocks(tutorial.README_ON_KAFKA, "sh")
     for line, shown in zip(replay.splitlines(), ("OPEN…FENCE", "order-7…FENCE", "2 decisions"), strict=True):
         typed += f"$ {line.partition('#')[0]}\n…{shown}…\n"
     typed += "$ python -m pytest test_readme.py\n…1 passed…\n"

@@ -20,6 +20,7 @@ from epochfence.settings import load_settings
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, encode_event, frame
 from tests.support.logs import builders
 from tests.support.logs.memory_archive import DECISIONS, MemoryArchive
+from tests.support.markdown import blocks
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, environment, run_verb
 from tests.support.servers.corner import Corner
@@ -38,7 +39,7 @@ def log(cluster, tmp_path_factory):
 
 def programs_of(page, log):
     text = (ROOT / "docs/clients" / page).read_text("utf-8")
-    return [tutorial.with_prefix(program, log.corner.prefix) for program in tutorial.blocks(text, "python")]
+    return [tutorial.with_prefix(program, log.corner.prefix) for program in blocks(text, "python")]
 
 
 def test_the_page_produces_an_event_and_consumes_its_decision(log, monkeypatch):

@@ -1,7 +1,6 @@
 """The pytest plugin as a user has it: a project of its own, a pytest of its own, on the face that this suite shows."""
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +8,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient
 
+from tests.support import markdown
 from tests.support.processes.verbs import environment
 from tests.support.servers.cluster import Cluster
 
@@ -117,7 +117,7 @@ def test_both_fixtures_run_a_planners_contract(cluster: Cluster, tmp_path: Path)
 
 
 def test_the_code_of_the_page_runs(cluster: Cluster, tmp_path: Path) -> None:
-    blocks = re.findall(r"^```python\n(.*?)^```", PAGE.read_text("utf-8"), re.MULTILINE | re.DOTALL)
+    blocks = markdown.blocks(PAGE.read_text("utf-8"), "python")
     assert blocks[0] == CONFTEST
     (tmp_path / "conftest.py").write_text(blocks[0])
     for number, block in enumerate(blocks[1:]):

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.support.logs.file_log import address, end_processors
+from tests.support.markdown import blocks
 from tests.support.processes.verbs import ROOT, environment
 
 
@@ -15,7 +16,7 @@ def test_the_program_of_a_page_prints_what_its_comments_say(page, tmp_path):
     text = (
         (ROOT / "docs" / page).read_text().rpartition("\n## Calls\n")[2]
     )  # the planner's page has another program too
-    programs = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    programs = blocks(text, "python")
     assert programs
     for program in programs:
         assert_prints_its_comments(program, tmp_path)

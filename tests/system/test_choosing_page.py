@@ -4,7 +4,7 @@ import pytest
 
 from epochfence.agents import Fence, NotDone
 from tests.support.logs.file_log import end_processors
-from tests.support.processes.tutorial import blocks
+from tests.support.markdown import blocks
 from tests.support.processes.verbs import ROOT
 from tests.support.servers.planned_http import answer
 from tests.support.servers.planned_http import serve as serve

@@ -15,6 +15,7 @@ import pytest
 
 from epochfence.log.file.database import PARTITIONS
 from tests.support.logs.file_log import address, end_processors
+from tests.support.markdown import blocks
 from tests.support.processes.verbs import command_line, environment, run_verb, start_verb
 from tests.support.waiting import until
 
@@ -119,7 +120,7 @@ def test_where_no_log_is_named_it_is_a_file_in_the_users_data_folder(folder: Pat
 
 def test_the_example_of_the_page_needs_nothing_else(folder: Path) -> None:
     page = (Path(__file__).parents[2] / "docs/guides/file-log.md").read_text("utf-8")
-    program = page.partition("```python\n")[2].partition("```")[0]
+    program = blocks(page, "python")[0]
     command = [sys.executable, "-c", program]
     ran = subprocess.run(command, env=environment(), cwd=folder, capture_output=True, text=True, check=True)
     assert "released b'seat 12'" in ran.stdout

@@ -3,7 +3,6 @@
 The backend is a folder.
 """
 
-import re
 import socket
 import subprocess
 import sys
@@ -13,6 +12,7 @@ import httpx
 import pytest
 
 from tests.support.logs.file_log import address, end_processors
+from tests.support.markdown import named_programs
 from tests.support.processes.verbs import ROOT, environment, run_verb
 from tests.support.waiting import until
 
@@ -47,8 +47,7 @@ for cell in (*cells, cells[1].replace("hello", "welcome"), cells[3]):
 
 
 def programs_of(page):
-    text = (ROOT / "docs" / page).read_text()
-    return {name: code for code, name in re.findall(r"```python\n(# (\w+\.py).*?)```", text, re.DOTALL)}
+    return named_programs((ROOT / "docs" / page).read_text())
 
 
 class Host:

@@ -17,8 +17,9 @@ import pytest
 
 from epochfence.agents.tool_options import tool_of
 from epochfence.testing import probe_blocking
+from tests.support.markdown import blocks, section
 from tests.support.processes.docstring_examples import example_in
-from tests.support.processes.tutorial import README, blocks, section
+from tests.support.processes.tutorial import README
 from tests.support.processes.verbs import ROOT
 
 PAGE = (ROOT / "docs/guides/test-your-tools.md").read_text("utf-8")

@@ -11,7 +11,7 @@ from epochfence.agents import Fence, NotDone
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.testing import MemoryFence, ProbeCheck, probe_blocking, unfenced
 from tests.support.logs.file_log import address, end_processors
-from tests.support.processes.tutorial import blocks
+from tests.support.markdown import blocks
 from tests.support.processes.verbs import ROOT
 from tests.support.recipes.backends import BACKENDS, RECIPES, stripe_payment
 from tests.support.recipes.network import Fault

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.support.logs.file_log import end_processors
-from tests.support.processes.tutorial import blocks
+from tests.support.markdown import blocks
 from tests.support.processes.verbs import ROOT
 from tests.support.waiting import until
 from tests.system.test_hosts_page import Host, programs_of

@@ -14,16 +14,14 @@ import pytest
 
 from epochfence.simulation.simulate import simulate
 from epochfence.simulation.traces import TEMPLATE, from_file
+from tests.support.markdown import all_blocks
 from tests.support.processes.verbs import environment, run_verb
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
 def blocks(page: str) -> list[tuple[str, str]]:
-    """(language, text) of each block of code, in the order of the page. A block may stand in a list."""
-    text = (ROOT / "docs" / page).read_text("utf-8")
-    found = re.findall(r"^( *)```(\w*)\n(.*?)^\1```$", text, re.MULTILINE | re.DOTALL)
-    return [(language, re.sub(f"^{indent}", "", code, flags=re.MULTILINE)) for indent, language, code in found]
+    return all_blocks((ROOT / "docs" / page).read_text("utf-8"))
 
 
 def commands(block: str) -> list[tuple[str, str]]:

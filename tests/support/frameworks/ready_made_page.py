@@ -4,7 +4,6 @@ model that asks twice.
 
 import ast
 import inspect
-import re
 import sys
 from functools import partial
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 from epochfence.agents import Fence, fenced
 from epochfence.testing import MemoryCluster
 from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.markdown import blocks
 
 _DOCS = Path(__file__).parents[3] / "docs"
 _PAGES = [_DOCS / "guides/frameworks.md", _DOCS / "guides/restoring.md", *sorted(_DOCS.glob("frameworks/*.md"))]
@@ -39,7 +39,7 @@ server.run()
 
 
 def block_after(words: str) -> str:
-    return re.search(r"```python\n(.*?)```", _TEXT[_TEXT.index(words) :], re.DOTALL)[1]
+    return blocks(_TEXT[_TEXT.index(words) :], "python")[0]
 
 
 async def run_block(words: str, **names: Any) -> dict[str, Any]:

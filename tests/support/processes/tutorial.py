@@ -5,19 +5,12 @@ import shlex
 import subprocess
 import sys
 
+from tests.support.markdown import blocks, section
 from tests.support.processes.verbs import ROOT, command_line
 
 README = (ROOT / "README.md").read_text("utf-8")
 PAGE = (ROOT / "docs/guides/tutorial.md").read_text("utf-8")
 ON_A_FILE, _, ON_KAFKA = PAGE.partition("\n## 6. ")
-
-
-def blocks(text, language):
-    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-
-
-def section(page, heading):
-    return page.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
 
 
 def with_prefix(program, prefix):

@@ -31,6 +31,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.settings import Settings
 from tests.support.logs.incident import acted_out
 from tests.support.logs.memory_archive import DECISIONS, NAMES, MemoryArchive
+from tests.support.markdown import blocks
 from tests.support.processes.verbs import environment
 
 PAGE = (Path(__file__).parents[3] / "docs/guides/audit.md").read_text("utf-8")
@@ -38,7 +39,7 @@ PACKAGE = Path(epochfence.__file__).parent
 
 
 def examples() -> list[str]:
-    return re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    return blocks(PAGE, "python")
 
 
 def test_the_example_runs(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

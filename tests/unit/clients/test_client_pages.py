@@ -3,7 +3,6 @@ and do what the pages say.
 """
 
 import asyncio
-import re
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from types import SimpleNamespace
@@ -31,6 +30,7 @@ from epochfence.clients.fence_guard import FencedOffError
 from epochfence.clients.token import FenceToken
 from epochfence.testing import MemoryCluster, run
 from tests.support.logs.shop import Shop
+from tests.support.markdown import blocks, section
 
 PAGES = Path(__file__).parents[3] / "docs/clients"
 Scene = Callable[[dict[str, Any], MemoryCluster], Coroutine[Any, Any, None]]
@@ -39,8 +39,7 @@ Scene = Callable[[dict[str, Any], MemoryCluster], Coroutine[Any, Any, None]]
 def programs(name: str) -> list[str]:
     """The programs in a section. `name` is the page and the section's heading, as in `gateway.md#Compensator`."""
     page, heading = name.split("#")
-    section = (PAGES / page).read_text("utf-8").split(f"\n## {heading}\n")[1].partition("\n## ")[0]
-    return re.findall(r"^```python\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+    return blocks(section((PAGES / page).read_text("utf-8"), heading), "python")
 
 
 def defined_by(name: str) -> dict[str, Any]:

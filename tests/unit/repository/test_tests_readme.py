@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from tests.support.processes.tutorial import blocks
+from tests.support.markdown import blocks
 
 TESTS = Path(__file__).parents[2]
 README = (TESTS / "README.md").read_text("utf-8")
