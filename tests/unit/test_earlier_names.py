@@ -37,15 +37,15 @@ SIGNATURES = lines_of("signatures_of_*.txt")
 after `*` are given by name."""
 
 
-@pytest.mark.parametrize("module", lines_of("modules_of_*.txt"))
-def test_every_released_import_path_is_there(module: str) -> None:
-    assert find_spec(module), "give it a row in epochfence/compat/import_paths.py"
+def test_every_released_import_path_is_there() -> None:
+    missing = [module for module in lines_of("modules_of_*.txt") if not find_spec(module)]
+    assert not missing, "give each a row in epochfence/compat/import_paths.py"
 
 
-@pytest.mark.parametrize("module", NAMES)
-def test_every_public_name_is_there(module: str) -> None:
-    found = import_module(module)
-    missing = sorted(name for name in NAMES[module] if not hasattr(found, name))
+def test_every_public_name_is_there() -> None:
+    missing = [
+        f"{module}.{name}" for module in NAMES for name in NAMES[module] if not hasattr(import_module(module), name)
+    ]
     assert not missing, "give each a row in epochfence/compat/import_paths.py"
 
 
@@ -55,8 +55,18 @@ def is_field_of_dataclass(module, path):
     return bool(owner) and name in getattr(attrgetter(owner)(module), "__dataclass_fields__", ())
 
 
-@pytest.mark.parametrize("earlier", SIGNATURES)
-def test_a_released_call_still_fits(earlier: str) -> None:
+def test_every_released_call_still_fits() -> None:
+    misfits = {}
+    for earlier in SIGNATURES:
+        try:
+            check_call_fits(earlier)
+        except (AssertionError, AttributeError, TypeError) as error:
+            misfits[earlier] = repr(error)
+    assert SIGNATURES
+    assert misfits == {}
+
+
+def check_call_fits(earlier: str) -> None:
     """By position and by name, with all parameters and with only those that were required."""
     name, _, parameters = earlier.rstrip(")").partition("(")
     module = max((each for each in NAMES if name.startswith(f"{each}.")), key=len)
@@ -126,11 +136,13 @@ def test_an_earlier_module_runs_with_python_m(monkeypatch, capsys) -> None:
     assert epochfence.__version__ in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("earlier", RENAMED)
-def test_a_renamed_value_has_its_earlier_name_too(earlier: str) -> None:
-    module, _, name = earlier.rpartition(".")
-    today = import_module(f"epochfence.{ELSEWHERE.get(earlier, MOVED[module])}")
-    assert getattr(import_module(f"epochfence.{module}"), name) is attrgetter(RENAMED[earlier])(today)
+def test_each_renamed_value_has_its_earlier_name_too() -> None:
+    def is_the_same(earlier: str) -> bool:
+        module, _, name = earlier.rpartition(".")
+        today = import_module(f"epochfence.{ELSEWHERE.get(earlier, MOVED[module])}")
+        return getattr(import_module(f"epochfence.{module}"), name) is attrgetter(RENAMED[earlier])(today)
+
+    assert [earlier for earlier in RENAMED if not is_the_same(earlier)] == []
 
 
 @pytest.mark.parametrize("name", RENAMED_IN_PLACE)

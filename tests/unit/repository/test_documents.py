@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from itertools import takewhile
 from pathlib import Path
 
@@ -34,6 +35,7 @@ def rows(text: str, head: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in list(table)[2:]]
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """The names by which a link finds a heading, as GitHub makes them."""
     text = re.sub(r"^```.*?^```$", "", page.read_text("utf-8"), flags=re.MULTILINE | re.DOTALL)
@@ -53,12 +55,15 @@ def test_every_link_leads_somewhere(path: Path) -> None:
     assert broken == []
 
 
-@pytest.mark.parametrize("path", DOCUMENTS, ids=name_of)
-def test_every_test_that_is_named_is_there(path: Path) -> None:
-    text = path.read_text("utf-8")
-    names = [Path(name).name for name in re.findall(r"`((?:tests/[\w/]+/)?test_\w+\.py)`", text)]
+def test_every_test_that_is_named_is_there() -> None:
     there = {test.name for test in (ROOT / "tests").rglob("test_*.py")}
-    assert set(names) <= there
+    missing = [
+        (name_of(path), name)
+        for path in DOCUMENTS
+        for name in re.findall(r"`((?:tests/[\w/]+/)?test_\w+\.py)`", path.read_text("utf-8"))
+        if Path(name).name not in there
+    ]
+    assert missing == []
 
 
 def test_every_file_that_the_architecture_names_is_there() -> None:

@@ -5,7 +5,7 @@ import json
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from importlib import import_module
@@ -146,13 +146,18 @@ def tree_of(path: Path) -> ast.Module:
 
 
 @cache
+def import_statements_of(path: Path) -> list[ast.Import | ast.ImportFrom]:
+    return [node for node in ast.walk(tree_of(path)) if isinstance(node, ast.Import | ast.ImportFrom)]
+
+
+@cache
 def imports_of(path: Path) -> frozenset[str]:
     """Every module that is imported anywhere in a file, in functions and under TYPE_CHECKING too."""
     return frozenset(_imports_of(path))
 
 
 def _imports_of(path: Path) -> Iterator[str]:
-    for node in ast.walk(tree_of(path)):
+    for node in import_statements_of(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -163,16 +168,19 @@ def _imports_of(path: Path) -> Iterator[str]:
                 yield from (f"epochfence.{alias.name}" for alias in node.names)
 
 
-every_module = pytest.mark.parametrize("path", MODULES, ids=name_of)
+def list_offenders(paths: Iterable[Path], find_forbidden: Callable[[Path], set[str]]) -> dict[str, set[str]]:
+    return {name_of(path): found for path in paths if (found := find_forbidden(path))}
 
 
-@every_module
-def test_imports_point_from_the_outside_in(path: Path) -> None:
-    package = package_of(path)
-    inside = {module.split(".")[1] for module in imports_of(path) if module.startswith("epochfence.")}
+def test_imports_point_from_the_outside_in() -> None:
     # `from epochfence import __version__` is a name of the package itself.
-    inside &= {p.name.removesuffix(".py") for p in PACKAGE.iterdir()}
-    assert inside - {package} <= ARROWS[package]
+    packages = {path.name.removesuffix(".py") for path in PACKAGE.iterdir()}
+
+    def find_forbidden(path: Path) -> set[str]:
+        inside = {module.split(".")[1] for module in imports_of(path) if module.startswith("epochfence.")}
+        return (inside & packages) - {package_of(path)} - ARROWS[package_of(path)]
+
+    assert list_offenders(MODULES, find_forbidden) == {}
 
 
 def test_a_folder_of_compat_serves_only_the_package_with_its_name() -> None:
@@ -195,7 +203,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 
 
 def own_imports_of(path: Path, modules: set[str]) -> Iterator[str]:
-    for node in ast.walk(tree_of(path)):
+    for node in import_statements_of(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names if alias.name in modules)
         elif isinstance(node, ast.ImportFrom) and node.module in modules:
@@ -221,23 +229,28 @@ ENGINE_STOREYS = ("", "kafka", "process", "file")
 """Of the engine, from the ground up: what to do, how librdkafka does it, the processes, the same on a file."""
 
 
-@pytest.mark.parametrize("path", sorted((PACKAGE / "engine").rglob("*.py")), ids=name_of)
-def test_a_storey_of_the_engine_uses_none_above_it(path: Path) -> None:
+def test_a_storey_of_the_engine_uses_none_above_it() -> None:
     def storey(parts: tuple[str, ...]) -> int:
         return ENGINE_STOREYS.index(parts[0]) if parts and parts[0] in ENGINE_STOREYS else 0
 
-    own = storey(path.relative_to(PACKAGE / "engine").parts)
-    used = [module for module in imports_of(path) if module.startswith("epochfence.engine.")]
-    assert all(storey(tuple(module.split(".")[2:])) <= own for module in used)
-    if own == 0:
-        assert "confluent_kafka" not in {module.split(".")[0] for module in imports_of(path)}
+    def find_forbidden(path: Path) -> set[str]:
+        own = storey(path.relative_to(PACKAGE / "engine").parts)
+        used = [module for module in imports_of(path) if module.startswith("epochfence.engine.")]
+        forbidden = {module for module in used if storey(tuple(module.split(".")[2:])) > own}
+        if own == 0:
+            forbidden |= {module for module in imports_of(path) if module.split(".")[0] == "confluent_kafka"}
+        return forbidden
+
+    assert list_offenders((PACKAGE / "engine").rglob("*.py"), find_forbidden) == {}
 
 
-@every_module
-def test_third_party_imports_are_the_allowed_ones(path: Path) -> None:
-    tops = {module.split(".")[0] for module in imports_of(path)} - {"epochfence"}
-    third_party = tops - sys.stdlib_module_names - {"annotationlib"}  # in the standard library since Python 3.14
-    assert third_party <= THIRD_PARTY.get(package_of(path), set())
+def test_third_party_imports_are_the_allowed_ones() -> None:
+    def find_forbidden(path: Path) -> set[str]:
+        tops = {module.split(".")[0] for module in imports_of(path)} - {"epochfence"}
+        third_party = tops - sys.stdlib_module_names - {"annotationlib"}  # in the standard library since Python 3.14
+        return third_party - THIRD_PARTY.get(package_of(path), set())
+
+    assert list_offenders(MODULES, find_forbidden) == {}
 
 
 @pytest.mark.parametrize("path", sorted((PACKAGE / "protocol").rglob("*.py")), ids=name_of)
@@ -406,7 +419,7 @@ def test_no_path_of_anybodys_machine_is_in_the_repository() -> None:
         f"{name}:{number}"
         for name, text in tracked_texts()
         for number, line in enumerate(text.splitlines(), 1)
-        if machine_path.search(line)
+        if "/" in line and machine_path.search(line)
     ]
     assert not found
 
