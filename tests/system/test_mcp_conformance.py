@@ -19,7 +19,7 @@ from tests.support.runner import rotation
 
 AT_LEAST = {"2025-11-25": 60, "2026-07-28": 120}
 """So many checks of each revision the server must pass directly. Otherwise the comparison would show nothing."""
-TRIES = 4
+LONG_WAITS = node_packages.FOLDER / "conformance/long_waits.mjs"
 
 
 class Suite:
@@ -31,11 +31,11 @@ class Suite:
         self.server = [self._node, str(shutil.copy(node_packages.FOLDER / "conformance/server.mjs", built))]
         self.variables = {"NODE_COMPILE_CACHE": str(built / "compiled")}  # each session starts a server
 
-    def run(self, url: str, *choice: str) -> dict[tuple[str, str], str | None]:
+    def run(self, url: str, revision: str) -> dict[tuple[str, str], str | None]:
         """Each scenario and check, and the error if the check has not passed."""
         results = Path(tempfile.mkdtemp(dir=self.folder))
-        options = ["--url", url, *choice, "--timeout", "120000", "--output-dir", str(results)]
-        command = [self._node, str(self._program), "server", *options]
+        options = ["--url", url, "--requirements", revision, "--timeout", "300000", "--output-dir", str(results)]
+        command = [self._node, f"--import={LONG_WAITS.as_uri()}", str(self._program), "server", *options]
         subprocess.run(command, env=environment() | self.variables, capture_output=True, timeout=600, check=False)
         checks: dict[tuple[str, str], str | None] = {}
         for path in results.glob("*/checks.json"):
@@ -47,17 +47,9 @@ class Suite:
         return checks
 
     def lost(self, url: str, revision: str, passed: list[tuple[str, str]]) -> dict[tuple[str, str], str]:
-        """The checks of `passed` that fail at this URL.
-
-        The suite gives some answers only half a second. So a failed scenario is run again, for a busy machine.
-        """
-        found = self.run(url, "--requirements", revision)
-        lost = {key: why for key in passed if (why := found.get(key, "it did not run")) is not None}
-        for scenario in [one for one in sorted({name for name, _ in lost})[:3] for _ in range(TRIES - 1)]:
-            if any(name == scenario for name, _ in lost):
-                again = self.run(url, "--scenario", scenario, "--spec-version", revision, "--force")
-                lost = {key: why for key, why in lost.items() if again.get(key, why) is not None}
-        return lost
+        """The checks of `passed` that fail at this URL."""
+        found = self.run(url, revision)
+        return {key: why for key in passed if (why := found.get(key, "it did not run")) is not None}
 
 
 def tools_at(url: str) -> list[str]:
@@ -81,9 +73,7 @@ def test_the_proxy_loses_no_check_with_no_tool_and_with_every_tool_fenced(tmp_pa
             "behind a URL": ("", {"url": direct.url}),
         }
         passed = {}
-        for revision, found in zip(
-            AT_LEAST, pool.map(lambda one: suite.run(direct.url, "--requirements", one), AT_LEAST), strict=True
-        ):
+        for revision, found in zip(AT_LEAST, pool.map(lambda one: suite.run(direct.url, one), AT_LEAST), strict=True):
             passed[revision] = [key for key, why in found.items() if why is None]
             assert len(passed[revision]) >= AT_LEAST[revision]
 
