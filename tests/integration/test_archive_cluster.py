@@ -21,12 +21,12 @@ from epochfence.protocol.admission import Parameters
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder
+from tests.support.logs.archive_checks import assert_verified_without_bodies
 from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S
 from tests.support.logs.personal_data import SECRET, give_up, personal_calls
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.corner import Corner
-from tests.system.test_archive_without_bodies import assert_verified_without_bodies
 
 RETENTION_MS = 10 * DAY_MS
 

@@ -12,9 +12,9 @@ from epochfence.operations.import_to_file import import_to_file
 from epochfence.settings import load_settings
 from tests.support.logs.file_clock import FastLog
 from tests.support.logs.file_log import proof_of
+from tests.support.logs.imported_log import go_on, used_log
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.corner import Corner
-from tests.system.test_import import go_on, used_log
 
 
 def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):

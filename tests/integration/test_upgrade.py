@@ -2,120 +2,31 @@
 
 from __future__ import annotations
 
-import signal
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from epochfence.clients.reading.listing import list_decisions
-from epochfence.settings import load_settings
-from tests.support.processes.verbs import ROOT, environment, run_verb
+from tests.support.processes.verbs import environment, run_verb
 from tests.support.releases import earlier_version
-from tests.support.releases.earlier_version import EarlierProcessor, environment_of
+from tests.support.releases.earlier_version import environment_of
+from tests.support.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.corner import Corner
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
 SLOTS = ("red", "green", "blue")
 PARTITIONS = 3
-SOME_CALLS = 6
-_PATIENCE_S = 90.0
-
-
-class Agent:
-    """tests/support/releases/upgrade_client.py under one of the versions."""
-
-    def __init__(self, name: str, directory: Path, log: str, prefix: str, variables: dict[str, str]) -> None:
-        self.name = name
-        self._out, self._err = directory / f"{name}.out", directory / f"{name}.err"
-        with self._out.open("wb") as out, self._err.open("wb") as err:
-            self.process = subprocess.Popen(
-                [
-                    sys.executable,
-                    str(ROOT / "tests" / "support" / "releases" / "upgrade_client.py"),
-                    name,
-                    log,
-                    prefix,
-                ],
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=err,
-                env=variables,
-                cwd=directory,
-            )
-
-    def ended(self) -> dict[str, str]:
-        """How each call ended, by its call_id."""
-        return dict(line.split() for line in self._out.read_text().splitlines())
-
-    def wait_for(self, calls: int) -> None:
-        """Wait until it has seen so many more calls to their ends."""
-        wanted = len(self.ended()) + calls
-        until(
-            lambda: len(self.ended()) >= wanted or self.process.poll() is not None, f"{self.name} goes on", _PATIENCE_S
-        )
-        assert self.process.poll() is None, self._err.read_text()[-4_000:]
-
-    def stop(self) -> dict[str, str]:
-        """Let every call come to its end."""
-        self.process.send_signal(signal.SIGTERM)
-        assert self.process.wait(_PATIENCE_S) == 0, self._err.read_text()[-4_000:]
-        return self.ended()
-
-
-@contextmanager
-def agent(name: str, directory: Path, log: str, prefix: str, variables: dict[str, str]) -> Iterator[Agent]:
-    """It does not outlive the test."""
-    started = Agent(name, directory, log, prefix, variables)
-    try:
-        yield started
-    finally:
-        if started.process.poll() is None:
-            started.process.kill()
-            started.process.wait()
 
 
 @pytest.fixture(scope="module")
 def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The package of 0.1.0."""
     return earlier_version.unpack(tmp_path_factory.mktemp("earlier"))
-
-
-def slot(name: str, corner: Corner) -> EarlierProcessor:
-    directory = corner.directory / name
-    directory.mkdir()
-    options = ("--metrics-address", "")
-    made = EarlierProcessor(corner.cluster, corner.prefix, directory, *options, slot=name, cwd=directory, parent=True)
-    return corner.see_to(made)
-
-
-def restart(processor: EarlierProcessor, package: Path | None, rules_version: int | None = None) -> None:
-    """As an operator does: stop, change the version or the settings, start."""
-    if processor.has_started:
-        assert processor.stop() == 0, processor.excerpt()
-    processor.package = package
-    lines = ["session_timeout_ms = 6000\n", "transaction_timeout_ms = 3000\n"]
-    if rules_version is not None:
-        lines.append(f"rules_version = {rules_version}\n")
-    (processor.stdout.parent / "epochfence.toml").write_text("".join(lines))
-    processor.start()
-    processor.wait_ready()
-
-
-def rules_of(corner: Corner) -> set[int]:
-    """Under which rules the newest decision of each partition was made."""
-    newest: dict[int, int] = {}
-    settings = load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=corner.prefix)
-    for decided in list_decisions(settings, corner.bootstrap):
-        newest[decided.partition] = decided.decision.rules_version
-    return set(newest.values())
 
 
 def test_an_upgrade_loses_and_doubles_no_call(cluster: Cluster, prefix: str, earlier: Path, tmp_path: Path) -> None:

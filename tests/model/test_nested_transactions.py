@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import pytest
 
+from tests.support.logs.shared_calls import book, by_row, give_up, previewed
 from tests.support.logs.shop import scene
-from tests.unit.calls.test_shared_calls import book, by_row, give_up, previewed
 
 
 def some_block(chance, depth=3):

@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 import pytest
 
 from epochfence.agents import NotDone, ToolChangedError
+from tests.support.logs.deployed_tools import GUEST_AND_READER, READER, call, checked, roll_back, source
 from tests.support.logs.shop import scene
-from tests.unit.agents.test_changed_tools import GUEST_AND_READER, READER, call, checked, roll_back, source
 
 LITERALS = {
     "str": ["'0042'", "'12'", "'north'", "'1.50'", "'2026-01-02'"],

@@ -7,7 +7,7 @@ import pytest
 
 from epochfence.agents import fenced
 from tests.support.logs.shop import scene
-from tests.unit.calls.test_call_identity import nothing, step
+from tests.support.logs.steps import nothing, step
 
 ORDERS = [order for size in (1, 2, 3) for order in itertools.permutations("abc", size)]
 

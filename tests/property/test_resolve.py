@@ -22,7 +22,7 @@ from epochfence.wire.fingerprint import fingerprint
 from epochfence.wire.own_codecs import forms, own_decoder
 from epochfence.wire.resolve import MAX_SCHEMA_CHARACTERS, SchemaResolver
 from epochfence.wire.schemas import CLASSES, ENUMS
-from tests.property.test_compiled_codec import data, named_types
+from tests.support.logs.avro_data import data, named_types
 
 FOLDER = Path(__file__).parents[2] / "schemas"
 SCHEMAS = {path.stem: json.loads(path.read_text()) for path in FOLDER.glob("*.avsc")}

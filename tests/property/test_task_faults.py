@@ -28,10 +28,10 @@ from epochfence.wire.codec import (
 )
 from tests.support.independent.checker import check_log
 from tests.support.logs.builders import call
+from tests.support.logs.gapped_log import Seen
 from tests.support.logs.generated_log import PARAMETERS, fill
 from tests.support.logs.memory_log import FACTS, MemoryLog
 from tests.support.logs.memory_store import MemoryStore
-from tests.unit.operations.test_repair import Seen
 
 pytestmark = pytest.mark.once
 

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from epochfence.agents import Fence, fenced
-from epochfence.audit import export_files, open_cluster, open_export
+from epochfence.audit import export_files, open_export
 from epochfence.audit.archive import FileArchive
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
@@ -23,7 +23,7 @@ from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.conventions.ledgers import key_use
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Verdict
-from epochfence.settings import load_settings
+from tests.support.logs.archive_checks import assert_verified, whole
 from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S, end_processors
 from tests.support.logs.personal_data import give_up, personal_calls
@@ -37,15 +37,6 @@ def path(tmp_path, monkeypatch):
     monkeypatch.setattr(records, "PACK_BYTES", 8 << 10)  # so that an archive ends within a pack
     yield tmp_path / "log"
     end_processors(tmp_path / "log")
-
-
-def whole(path):
-    return open_cluster(load_settings(log=f"file:{path}"))
-
-
-def assert_verified(archive):
-    proof = prove(archive)
-    assert (proof.findings, proof.unverified, proof.parameter_changes) == ([], [], [])
 
 
 def is_remembered(log, call_id):

@@ -11,10 +11,9 @@ from unittest import mock
 import pytest
 
 from epochfence.audit import open_export
-from epochfence.audit.erasure import ERASED, NOT_RECOMPUTED
+from epochfence.audit.erasure import ERASED
 from epochfence.audit.export import export
 from epochfence.audit.export_reading import segments_in
-from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, FileJournal, MemoryJournal, Planner, ToolGateway, connect
 from epochfence.clients.journal.interfaces import Done
 from epochfence.errors import ClusterError
@@ -22,11 +21,11 @@ from epochfence.log.file import records
 from epochfence.operations import archive_file, archive_folder
 from epochfence.operations.import_source import ImportSource
 from epochfence.operations.import_to_file import import_to_file
+from tests.support.logs.archive_checks import assert_verified, assert_verified_without_bodies, whole
 from tests.support.logs.file_clock import DAY_MS, PREFIX, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S, end_processors
 from tests.support.logs.personal_data import SECRET, give_up, personal_calls
 from tests.support.processes.verbs import run_verb
-from tests.system.test_archive import assert_verified, whole
 
 
 @pytest.fixture
@@ -52,14 +51,6 @@ def has(archive, marker):
     """Packs and segments are compressed, so a search in their bytes is not enough."""
     found = (record for some in records_of(archive).values() for record in some)
     return any(marker in (record.key or b"") + (record.value or b"") for record in found)
-
-
-def assert_verified_without_bodies(archive):
-    proof = prove(archive, at_rest=False)
-    assert proof.findings == []
-    assert proof.unverified
-    assert [one for one in proof.unverified if NOT_RECOMPUTED not in one] == []
-    return proof
 
 
 def test_no_file_has_a_body_of_an_old_call(path, tmp_path):

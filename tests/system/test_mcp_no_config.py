@@ -1,12 +1,6 @@
 """`epochfence mcp -- COMMAND` and `epochfence mcp URL`, as a client starts them."""
 
-import json
-import os
-import signal
-import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,34 +9,8 @@ from epochfence.mcp_proxy.authoring.generated_config import write_config_for
 from epochfence.mcp_proxy.client_environment import SERVER_VARIABLE
 from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers import mcp_server
-from tests.support.mcp_peers.mcp_client import Client, log_in_file
-from tests.support.processes.verbs import command_line, environment
+from tests.support.mcp_peers.user_home import User
 from tests.support.waiting import until
-
-
-class User:
-    """A user without a config."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.data = folder, folder / "data"
-        self.variables = {"XDG_STATE_HOME": str(folder / "state"), **log_in_file(folder)}
-
-    def client(self) -> Client:
-        return Client(command_line("mcp", "--", sys.executable, mcp_server.__file__, str(self.data)), **self.variables)
-
-    def verb(self, *words: str) -> "subprocess.CompletedProcess[str]":
-        variables = environment() | self.variables
-        return subprocess.run(
-            command_line(*words), env=variables, capture_output=True, text=True, timeout=60, check=False
-        )
-
-    def kill_daemons(self) -> None:
-        for note in self.folder.glob("state/epochfence/mcp/*/keeper.json"):
-            pid = json.loads(note.read_text())["pid"]
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-            until(lambda pid=pid: not Path(f"/proc/{pid}/fd").exists(), "the daemon to be gone")
-            note.unlink()
 
 
 @pytest.fixture

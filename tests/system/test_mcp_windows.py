@@ -13,10 +13,10 @@ import pytest
 
 from tests.support.mcp_peers import workshop_server
 from tests.support.mcp_peers.mcp_client import Client, words
+from tests.support.mcp_peers.user_home import User
 from tests.support.processes.verbs import command_line
 from tests.support.releases.earlier_version import unpack_commit
 from tests.support.waiting import until
-from tests.system.test_mcp_no_config import User
 
 
 class Desk(User):

@@ -7,9 +7,9 @@ import httpx
 import pytest
 
 from tests.support.logs.file_log import end_processors, processors_of
+from tests.support.processes.hosted_programs import Host, programs_of
 from tests.support.processes.hung_agent import close_hung_agent, frozen, recover
 from tests.support.waiting import until
-from tests.system.test_hosts_page import Host, programs_of
 
 WORKER = """
 import sys

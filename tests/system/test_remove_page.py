@@ -7,9 +7,9 @@ import pytest
 
 from tests.support.logs.file_log import end_processors
 from tests.support.markdown import blocks
+from tests.support.processes.hosted_programs import Host, programs_of
 from tests.support.processes.verbs import ROOT
 from tests.support.waiting import until
-from tests.system.test_hosts_page import Host, programs_of
 
 CRASHING_AGENT = """
 import os, warehouse

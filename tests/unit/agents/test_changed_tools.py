@@ -2,70 +2,26 @@
 
 import asyncio
 import json
-import sys
-import types
 from collections import Counter
-from contextlib import asynccontextmanager
 
 import pytest
 
-from epochfence.agents import Fence, ToolChangedError, fenced, this_call
+from epochfence.agents import ToolChangedError, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.agents.checking import check_tools
-from epochfence.agents.values import classes as value_classes
 from epochfence.clients import MemoryJournal, Planner, call_ids
 from epochfence.errors import UsageError
+from tests.support.logs.deployed_tools import (
+    GUEST_AND_READER,
+    READER,
+    call,
+    checked,
+    release,
+    roles,
+    roll_back,
+    source,
+)
 from tests.support.logs.shop import scene
-
-HEAD = """
-from dataclasses import dataclass
-from datetime import date
-from decimal import Decimal
-from enum import Enum
-from typing import Any, NamedTuple
-from pydantic import BaseModel, SecretStr, field_serializer, field_validator
-"""
-
-
-@asynccontextmanager
-async def release(shop, source, module="app"):
-    """One release of an application with the fenced function `tool`. Gives its fence and its module."""
-    app = sys.modules[module] = types.ModuleType(module)
-    vars(app).update(fenced=fenced, this_call=this_call, ran=shop.started, undone=shop.undone, asyncio=asyncio)
-    try:
-        exec(HEAD + source, vars(app))
-        async with Fence.open([app.tool], connection=shop.cluster.connect()) as fence:
-            yield fence, app
-    finally:
-        del sys.modules[module]
-        value_classes._NAMED.clear()  # the next release is another process
-
-
-def source(parameters, classes="", undo="undone.append(dict(undo.args))", options="", answer="str", returns="'ok'"):
-    return f"""
-{classes}
-@fenced(undo=lambda undo: {undo}, {options})
-async def tool({parameters}) -> {answer}:
-    ran.append(dict(locals()))
-    return {returns}
-"""
-
-
-async def call(shop, code, *calls, module="app"):
-    """Make calls in one step of a release, and return the answer or the refusal of the last."""
-    async with release(shop, code, module) as (fence, app):
-        with fence.step("trip", step=1, tool_call_id="a"):
-            for text in calls:
-                try:
-                    answer = await eval(text, vars(app))
-                except ToolChangedError as refusal:
-                    answer = refusal
-    return answer
-
-
-async def roll_back(shop, code, module="app"):
-    async with release(shop, code, module) as (fence, _):
-        return await asyncio.wait_for(fence.rollback("trip"), 60)
 
 
 def invoice(more="", kind="class Invoice(BaseModel):"):
@@ -80,12 +36,6 @@ def row(more=""):
     return invoice(more, "class Invoice(NamedTuple):")
 
 
-def roles(names):
-    """An enum whose members are numbered in their order."""
-    return f"Role = Enum('Role', '{names}', module=__name__)\n"
-
-
-READER, GUEST_AND_READER = roles("READER ADMIN"), roles("GUEST READER ADMIN")
 REFUND = invoice(kind="class Refund(BaseModel):")
 
 
@@ -432,11 +382,6 @@ async def test_a_name_belongs_to_one_tool(shop):
 
 
 # ---- before a deploy -------------------------------------------------------------------------------------------------
-
-
-async def checked(shop, code):
-    async with release(type(shop)(), code) as (_, app):
-        return check_tools([app.tool], shop.cluster)
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ import pytest
 from epochfence.agents import NotDone, fenced, is_refusal, this_call
 from epochfence.clients import MemoryJournal, Planner, ToolGateway
 from epochfence.errors import UsageError
+from tests.support.logs.refusing_backend import BY_KEY, LONG_S, Backend, both_modes, now, play
 from tests.support.logs.shop import scene
-from tests.unit.calls.test_refusals import BY_KEY, LONG_S, Backend, both_modes, now, play
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 

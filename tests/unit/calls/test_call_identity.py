@@ -17,14 +17,7 @@ from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError
 from epochfence.wire.codec import encode_event
 from tests.support.logs.shop import scene
-
-
-def nothing(undo): ...
-
-
-def step(fence, number=1, **options):
-    return fence.step("trip", step=number, tool_call_id="a", **options)
-
+from tests.support.logs.steps import nothing, step
 
 # ---- steps -----------------------------------------------------------------------------------------------------------
 

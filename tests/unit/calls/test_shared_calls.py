@@ -11,35 +11,12 @@ from epochfence.agents import NotDone, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import RollbackExecutor
-from epochfence.calls.rollback.by_an_operator import OperatorRollback
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.clients import Planner
+from tests.support.logs.shared_calls import book, by_row, give_up, previewed
 from tests.support.logs.shop import scene
 
 HELD = "another call or transaction has got its answer by its key, and still holds it"
-
-
-def by_row(args):
-    return args["row"]
-
-
-async def previewed(shop, call_id=None):
-    connection = await shop.stack.enter_async_context(shop.cluster.connect())
-    asked = OperatorRollback(CallLog(connection, "operator", 30_000))
-    await (asked.choose_conversation("trip", None, None) if call_id is None else asked.choose_call(call_id))
-    return asked, await asked.lines()
-
-
-async def book(fence, add, block, name="trip", then=lambda: None):
-    """A block is a list of rows and of nested blocks."""
-    async with fence.transaction(name):
-        for number, part in enumerate(block):
-            await (add(part) if isinstance(part, str) else book(fence, add, part, f"part {number}"))
-        then()
-
-
-def give_up():
-    raise LookupError
 
 
 @scene

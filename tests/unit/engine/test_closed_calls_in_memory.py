@@ -17,7 +17,7 @@ from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import encode_record
 from tests.support.logs.builders import Log, call, compensation, result, timeout
-from tests.unit.engine.test_recovery import decided_log, start
+from tests.support.logs.decided_log import decided_log, start
 
 PARAMETERS = Parameters(retention_ms=5_000)
 CLOSED = Log(call(), result(1)).record

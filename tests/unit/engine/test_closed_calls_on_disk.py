@@ -11,9 +11,9 @@ from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder, encode_record, event_decoders
 from epochfence.wire.errors import DecodeError
 from tests.support.logs.builders import Log, call, compensation, result, timeout
+from tests.support.logs.decided_log import decided_log
 from tests.support.logs.memory_log import FACTS
 from tests.support.logs.memory_store import MemoryStore
-from tests.unit.engine.test_recovery import decided_log
 
 DECODER = OutputDecoder(NoLookup())
 

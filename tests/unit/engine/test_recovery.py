@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 
 from epochfence.audit.verify import prove
-from epochfence.engine.recovery_at_start import Recovered, Recovery
+from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import LogError
-from epochfence.log.interface import Bounds, TopicFacts
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import InputPosition
@@ -30,46 +29,10 @@ from epochfence.wire.codec import (
 from epochfence.wire.routing import lies_in
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.logs.builders import Log as OneCall
-from tests.support.logs.builders import call, result, timeout
+from tests.support.logs.builders import call, timeout
+from tests.support.logs.decided_log import LATE_MS, NO_GROUP, ShortenedLog, decided_log, start
 from tests.support.logs.memory_archive import TABLE, MemoryArchive
 from tests.support.logs.memory_log import FACTS, MemoryLog
-
-LATE_MS = 1_000
-NO_GROUP = (0,) * len(INPUT_TOPICS)
-
-
-class ShortenedLog(MemoryLog):
-    """A log whose inputs begin later than they did."""
-
-    earliest = 0
-    shortened = FACTS.input_topics
-
-    def bounds(self, topic: str) -> Bounds:
-        return Bounds(self.earliest if topic in self.shortened else 0, self.ends[topic])
-
-
-def decided_log(facts: TopicFacts = FACTS) -> ShortenedLog:
-    """A call, its timeout and its late result, decided in one transaction."""
-    log = ShortenedLog()
-    task = PartitionTask(
-        0,
-        facts,
-        Parameters(),
-        event_decoders(NoLookup()),
-        TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS)),
-    )
-    said = (("tool-calls", call()), ("timeouts", timeout(1)), ("results", result(1)))
-    for timestamp_ms, (name, event) in enumerate(said):
-        topic = facts.input_topics[INPUT_TOPICS.index(name)]
-        log.append(topic, 0, timestamp_ms, b"7", encode_event(event))
-        task.merge.offer(INPUT_TOPICS.index(name), timestamp_ms, 0, b"7", encode_event(event))
-    for number in range(len(INPUT_TOPICS)):
-        task.merge.reached_end(number)
-    assert task.decide(9, 0, log) == 3
-    task.seal(LATE_MS, log)
-    log.commit()
-    task.committed()
-    return log
 
 
 def long_log() -> ShortenedLog:
@@ -85,11 +48,6 @@ def long_log() -> ShortenedLog:
     task.seal(LATE_MS, log)
     log.commit()
     return log
-
-
-def start(log: MemoryLog, facts: TopicFacts = FACTS, group: tuple[int, ...] = NO_GROUP) -> Recovered:
-    decoders, outputs = event_decoders(NoLookup()), OutputDecoder(NoLookup())
-    return Recovery(0, log, facts, Parameters(), decoders, outputs, group).run()
 
 
 def test_a_whole_log_is_restored() -> None:

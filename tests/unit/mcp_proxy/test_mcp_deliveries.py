@@ -17,10 +17,10 @@ from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
 from epochfence.text.secret_masking import secrets_in_command, secrets_in_text
+from tests.support.mcp_peers.fenced_journal import SLOW, World, scene
+from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, WRITE_BACK, lands_after
 from tests.support.mcp_peers.in_virtual_time import HEAD, StoreServer, held, text
 from tests.support.mcp_peers.journal_server import NO_CONFIG, TIMEOUT, ImpatientClient
-from tests.unit.mcp_proxy.test_mcp_fence import DELETE, LOOKUP, WRITE_BACK, lands_after
-from tests.unit.mcp_proxy.test_mcp_finishing import SLOW, World, scene
 
 
 @pytest.fixture

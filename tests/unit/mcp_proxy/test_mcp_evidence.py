@@ -14,8 +14,8 @@ from epochfence.mcp_proxy.transport.servers import Greeting
 from epochfence.mcp_proxy.transport.tool_hints import tool_of
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import run
+from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST, WRITE_BACK, World
 from tests.support.mcp_peers.in_virtual_time import Client, text
-from tests.unit.mcp_proxy.test_mcp_fence import DELETE, LOOKUP, LOST, WRITE_BACK, World
 
 
 def verdict_of_lookup(folder, record, nothing, key="A1", config=""):

@@ -4,8 +4,7 @@ import asyncio
 import functools
 import os
 import sqlite3
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,6 @@ from epochfence.clients import FileJournal, Permit, Planner
 from epochfence.mcp_proxy.fence import proxy_fence as module
 from epochfence.mcp_proxy.fence.account_keys import differing_arguments
 from epochfence.mcp_proxy.fence.owed_calls import owed_in
-from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.messages import Message, TransportFault, fault_error, to_line
 from epochfence.mcp_proxy.transport.session import PERSON_S, Account
@@ -23,41 +21,11 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster, run
 from tests.support.mcp_peers import in_virtual_time
+from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST, WRITE_BACK, World, lands_after
 from tests.support.mcp_peers.in_virtual_time import Client, StoreServer, held, text
 
-KEY = '{ key = "$.arguments.key" }'
-DELETE = f'[tools.put]\ntimeout_s = 5\nundo = "delete"\nundo_arguments = {KEY}\n'
-WRITE_BACK = f"""[tools.put]
-timeout_s = 5
-before = "get"
-before_arguments = {KEY}
-before_absent = "not found"
-undo = "put"
-undo_arguments = {{ key = "$.arguments.key", value = "$.before.text" }}
-undo_new = "delete"
-undo_new_arguments = {KEY}
-"""
-LOOKUP = f'lookup = "get"\nlookup_arguments = {KEY}\n'
-LOST = {"error": fault_error(None, TransportFault.LOST, "the connection was lost")["error"]}
 LATE = {"key": "k", "value": "v", "after_s": 8}
 OLD_TOKEN, NEW_TOKEN, BOB = Account("old", "old", "ada"), Account("new", "new", "ada"), Account("bob", "bob", "bob")
-
-
-class World:
-    """A store, and a log for its fence."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.store, self.cluster = folder, dict[str, str](), MemoryCluster()
-
-    def held(self, tools: str) -> AbstractAsyncContextManager[ProxyFence]:
-        return held(self.folder, tools, self.cluster, self.server)
-
-    def server(self, **instead: Any) -> StoreServer:
-        return StoreServer(self.store, **instead)
-
-    @property
-    def open_calls(self) -> list[Status]:
-        return [record.status for record in self.cluster.records() if not record.closed]
 
 
 @pytest.fixture
@@ -72,16 +40,6 @@ def scene(play: Callable[..., Any]) -> Callable[..., None]:
 
 def now_s() -> float:
     return asyncio.get_running_loop().time()
-
-
-def lands_after(seconds: float) -> Callable[[StoreServer, Message], Awaitable[Message]]:
-    """A gateway answers for the tool, which runs on."""
-
-    async def put(server: StoreServer, params: Message) -> Message:
-        asyncio.get_running_loop().call_later(seconds, server.store.__setitem__, params["arguments"]["key"], "landed")
-        return LOST
-
-    return put
 
 
 # ---- late calls ---------------------------------------------------------------------------------------------------

@@ -1,7 +1,6 @@
 """Calls that are finished, in virtual time: what the server gets, what the model reads, and what stays open."""
 
 import asyncio
-import functools
 import itertools
 
 import pytest
@@ -12,37 +11,16 @@ from epochfence.mcp_proxy.transport.messages import to_line
 from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
 from epochfence.protocol.vocabulary import Status
-from epochfence.testing import MemoryCluster, run
-from tests.support.mcp_peers.in_virtual_time import StoreServer, held, text
-from tests.support.mcp_peers.journal_server import HABITS, NO_CONFIG, TIMEOUT, ImpatientClient, JournalServer
+from tests.support.mcp_peers.fenced_journal import SLOW, World, scene
+from tests.support.mcp_peers.in_virtual_time import StoreServer, text
+from tests.support.mcp_peers.journal_server import HABITS, NO_CONFIG, TIMEOUT, ImpatientClient
 
-SLOW = {"value": "a", "after_s": 5}
 ON_A_FILE = '[tools.add]\nin_doubt = "finish"\nresource = { file = "$.arguments.file" }\n'
-
-
-class World:
-    def __init__(self, folder):
-        self.folder, self.journal, self.cluster = folder, [], MemoryCluster()
-
-    def held(self, tools=NO_CONFIG):
-        return held(self.folder, tools, self.cluster, lambda: JournalServer(self.journal))
-
-    def client(self, fence, habit="answers", account=None):
-        self.server = JournalServer(self.journal, habit)
-        return ImpatientClient(fence, self.server, account)
-
-    @property
-    def open_calls(self):
-        return [record.status for record in self.cluster.records() if not record.closed]
 
 
 @pytest.fixture
 def world(tmp_path):
     return World(tmp_path)
-
-
-def scene(play):
-    return functools.wraps(play)(lambda **given: run(play(**given)))
 
 
 def now_s():

@@ -7,14 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.audit.archive import all_partitions
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import CLAIMS, FindingKind
 from epochfence.engine.process.assignment import table_transactions
 from epochfence.engine.recovery_at_start import Recovered, Recovery
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import LogError
-from epochfence.log.interface import Bounds, TopicFacts
+from epochfence.log.interface import TopicFacts
 from epochfence.operations.repair import DeletedInputs, Plan, RepairPlanner
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
@@ -23,8 +22,6 @@ from epochfence.wire.codec import (
     CHECKPOINT_KEY,
     DecisionEncoder,
     NoLookup,
-    OutputDecoder,
-    SchemaLookup,
     encode_checkpoint,
     encode_event,
     encode_record,
@@ -34,31 +31,12 @@ from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.independent.checker import check_log
 from tests.support.logs.builders import Log as OneCall
 from tests.support.logs.builders import call, result, timeout
-from tests.support.logs.memory_log import FACTS, PREFIX, MemoryLog
+from tests.support.logs.gapped_log import OUTPUTS, GappedLog, Seen
+from tests.support.logs.memory_log import FACTS
 
 NOW_MS = 5_000
 CALLS, TIMEOUTS, RESULTS, _ = FACTS.input_topics
 NO_GROUP = (0, 0, 0, 0)
-OUTPUTS = OutputDecoder(NoLookup())
-
-
-class GappedLog(MemoryLog):
-    """A log of which records can be deleted. Those that were decided stay readable, so that all can be checked."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.earliest: dict[str, int] = {}
-
-    def bounds(self, topic: str) -> Bounds:
-        return Bounds(self.earliest.get(topic, 0), self.ends[topic])
-
-    def delete(self, topic: str, first: int, last: int) -> None:
-        """These are gone, and the broker says that the topic begins after them."""
-        self.topics[topic] = [record for record in self.topics[topic] if not first <= record.offset <= last]
-        self.earliest[topic] = last + 1
-
-    def decisions(self) -> list[Decision]:
-        return [OUTPUTS.decision(record.value) for record in self.topics[FACTS.decisions_topic]]
 
 
 def start(log: GappedLog) -> Recovered:
@@ -210,18 +188,6 @@ def test_a_repair_that_was_edited_is_seen_by_a_fold_past_it() -> None:
 
 
 # ---- what an audit says of it ------------------------------------------------------------------------------------
-
-
-class Seen:
-    """A log as an audit sees it."""
-
-    def __init__(self, log: GappedLog) -> None:
-        self._log = log
-        self.prefix, self.facts, self.partitions = PREFIX, FACTS, all_partitions(FACTS)
-        self.lookup: SchemaLookup = NoLookup()
-
-    def partition(self, number: int) -> GappedLog:
-        return self._log
 
 
 def repaired_log() -> GappedLog:
