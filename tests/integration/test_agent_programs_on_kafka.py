@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from tests.support.processes import living_programs
+from tests.support.processes import program_endings
 from tests.support.servers.fenced import Fenced
 
 
 def test_an_effect_that_lands_while_the_program_ends_is_undone(fenced: Fenced, tmp_path: Path) -> None:
-    living_programs.check_late_effect_is_undone("never closed", tmp_path, fenced.variables)
+    program_endings.check_late_effect_is_undone("never closed", tmp_path, fenced.variables)
 
 
 def test_the_call_of_a_killed_replica_is_undone_within_ten_seconds(fenced: Fenced, tmp_path: Path) -> None:
-    assert living_programs.seconds_from_deadline_to_undo(tmp_path, fenced.variables) < 10
+    assert program_endings.seconds_from_deadline_to_undo(tmp_path, fenced.variables) < 10

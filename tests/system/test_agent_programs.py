@@ -5,24 +5,24 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import living_programs
-from tests.support.processes.living_programs import ENDINGS, REPLICA, run
+from tests.support.processes import program_endings
+from tests.support.processes.program_endings import ENDINGS, REPLICA, run
 
 LOG = {"EPOCHFENCE_LOG": "file:agent.epochfence"}
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_an_effect_that_lands_while_the_program_ends_is_undone(ending: str, tmp_path: Path) -> None:
-    living_programs.check_late_effect_is_undone(ending, tmp_path, LOG)
+    program_endings.check_late_effect_is_undone(ending, tmp_path, LOG)
 
 
 def test_the_call_of_a_killed_replica_is_undone_within_ten_seconds_after_its_deadline(tmp_path: Path) -> None:
-    assert living_programs.seconds_from_deadline_to_undo(tmp_path, LOG) < 10
+    assert program_endings.seconds_from_deadline_to_undo(tmp_path, LOG) < 10
 
 
 def test_a_job_that_ends_at_once_undoes_the_overdue_call_of_an_earlier_one(tmp_path: Path) -> None:
     run(REPLICA, tmp_path, LOG, "dies")
-    overdue_s = (tmp_path / "seat").stat().st_mtime + living_programs.TIMEOUT_S + 2.1
+    overdue_s = (tmp_path / "seat").stat().st_mtime + program_endings.TIMEOUT_S + 2.1
     time.sleep(max(0, overdue_s - time.time()))
     assert run(REPLICA, tmp_path, LOG, "ends").returncode == 0
     assert not (tmp_path / "seat").exists()

@@ -17,7 +17,7 @@ import pytest
 from epochfence.protocol.vocabulary import CommittedBy, Reason, Status
 from epochfence.testing import run
 from tests.support.logs.kept_cluster import KeptCluster
-from tests.support.processes.lives import Lives
+from tests.support.processes.fork_server import ForkServer
 from tests.support.programs.doomed_clients import MODULES
 
 GENERATION = 25
@@ -27,12 +27,12 @@ OF_JOURNAL = frozenset({"file.py", "statements.py"})
 
 
 @pytest.fixture
-def lives(tmp_path: Path) -> Iterator[Lives]:
-    with Lives(tmp_path) as lives:
+def lives(tmp_path: Path) -> Iterator[ForkServer]:
+    with ForkServer(tmp_path) as lives:
         yield lives
 
 
-def test_killed_before_any_line_nothing_acts_twice_on_a_token(lives: Lives) -> None:
+def test_killed_before_any_line_nothing_acts_twice_on_a_token(lives: ForkServer) -> None:
     points = points_of(lives)[::EVERY]
     assert {line.split(":")[0] for _, line in points} == set(MODULES.values())
     killed = 0
@@ -48,7 +48,7 @@ def test_killed_before_any_line_nothing_acts_twice_on_a_token(lives: Lives) -> N
     assert killed > 0.9 * len(points)
 
 
-def points_of(lives: Lives) -> list[tuple[str | None, str]]:
+def points_of(lives: ForkServer) -> list[tuple[str | None, str]]:
     """Where lives can be killed: each line of the clients; those of a journal in the middle of what it is for."""
     name = "first"
     # What follows a kill has lines of its own.
@@ -68,7 +68,7 @@ def is_chosen(after: str | None, line: str) -> bool:
     return (after is not None) if line.split(":")[0] in OF_JOURNAL else after is None
 
 
-def check(lives: Lives, name: str) -> None:
+def check(lives: ForkServer, name: str) -> None:
     """The world and the log at the end of a generation."""
 
     async def scene() -> None:

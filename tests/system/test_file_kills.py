@@ -19,7 +19,7 @@ from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.function_runner import ToolRun
 from tests.support.logs.file_log import address, end_processors, proof_of, run
 from tests.support.processes.client_kills import kill_clients
-from tests.support.processes.lives import Lives
+from tests.support.processes.fork_server import ForkServer
 from tests.support.programs.doomed_processor import MODULES
 from tests.support.waiting import until
 
@@ -29,12 +29,12 @@ AT_ONCE = 3
 
 
 @pytest.fixture
-def lives(tmp_path: Path) -> Iterator[Lives]:
-    with Lives(tmp_path, "tests.support.programs.doomed_processor") as lives:
+def lives(tmp_path: Path) -> Iterator[ForkServer]:
+    with ForkServer(tmp_path, "tests.support.programs.doomed_processor") as lives:
         yield lives
 
 
-def test_killed_before_any_line_nothing_is_lost_and_nothing_done_twice(lives: Lives, tmp_path: Path) -> None:
+def test_killed_before_any_line_nothing_is_lost_and_nothing_done_twice(lives: ForkServer, tmp_path: Path) -> None:
     path = tmp_path / "agent.epochfence"
     ran: Counter[str] = Counter()
     assert life_with_calls(lives, path, ran) == 0, lives.said
@@ -69,7 +69,7 @@ def test_clients_that_are_killed_act_on_no_token_twice(tmp_path: Path) -> None:
     assert proof_of(tmp_path / "agent.epochfence").holds
 
 
-def life_with_calls(lives: Lives, path: Path, ran: Counter[str], **told: object) -> int:
+def life_with_calls(lives: ForkServer, path: Path, ran: Counter[str], **told: object) -> int:
     """A life of the processor, and a client that runs calls until each has come to its end."""
 
     async def tool(run: ToolRun) -> bytes:

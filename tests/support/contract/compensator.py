@@ -14,7 +14,7 @@ from epochfence.clients.round_trip import new_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause, EventType, Outcome, Reason, Verdict
-from tests.support.contract.attendants import own, until_it_crashes
+from tests.support.contract.dispatch_loops import own, until_it_crashes
 from tests.support.contract.planner import LONG_MS, SHORT_MS, Scenario, decisions_of, planning
 from tests.support.waiting import eventually
 

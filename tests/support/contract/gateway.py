@@ -16,7 +16,7 @@ from epochfence.clients.planner import Planner, Terms
 from epochfence.errors import UsageError
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Outcome, Policy, Reason, Verdict
-from tests.support.contract.attendants import own, until_it_crashes
+from tests.support.contract.dispatch_loops import own, until_it_crashes
 from tests.support.contract.planner import LONG_MS, Scenario, decisions_of, planning
 from tests.support.waiting import eventually
 

@@ -13,8 +13,8 @@ from epochfence.clients.gateway import ToolGateway
 from epochfence.clients.outcomes import Committed, Compensated, Permit
 from epochfence.clients.planner import Planner
 from epochfence.settings import load_settings
-from tests.support.contract.attendants import own
-from tests.support.processes.lives import Lives
+from tests.support.contract.dispatch_loops import own
+from tests.support.processes.fork_server import ForkServer
 from tests.support.programs.doomed_clients import LONG_MS
 
 
@@ -42,7 +42,7 @@ def kill_clients(folder: Path, **settings: str) -> None:
     name = own("doomed")
     told = {"name": name, "settings": settings}
 
-    async def scene(lives: Lives) -> None:
+    async def scene(lives: ForkServer) -> None:
         async with (
             connect(load_settings(**settings)) as connection,
             Planner(connection, answer_timeout_ms=60_000) as planner,
@@ -68,5 +68,5 @@ def kill_clients(folder: Path, **settings: str) -> None:
             assert isinstance(outcome, Committed | Compensated), outcome
             assert there[outcome.call_id] == isinstance(outcome, Committed), outcome
 
-    with Lives(folder) as lives:
+    with ForkServer(folder) as lives:
         asyncio.run(scene(lives))

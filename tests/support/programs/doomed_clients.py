@@ -2,7 +2,7 @@
 
     python -m tests.support.programs.doomed_clients DIRECTORY
 
-It reads lives from standard input: see forked_lives.py.
+It reads lives from standard input: see fork_loop.py.
 The lives of one `name` have one journal, one log and one world:
 
     NAME.journal   what the clients remember
@@ -39,7 +39,7 @@ from epochfence.clients.planner import Planner
 from epochfence.settings import load_settings
 from epochfence.testing import run as run_in_virtual_time
 from tests.support.logs.kept_cluster import KeptCluster
-from tests.support.programs.forked_lives import fork_lives, names_by_path
+from tests.support.programs.fork_loop import fork_lives, names_by_path
 
 MODULES = names_by_path(dispatch_loop, compensator, gateway, file, grouped, statements)
 FUNCTIONS = ("_claim_start", "_answer", "_compensate", "_save")

@@ -2,7 +2,7 @@
 
     python -m tests.support.programs.doomed_processor DIRECTORY
 
-It reads lives from standard input: see forked_lives.py.
+It reads lives from standard input: see fork_loop.py.
 "log" is the file. "kill": "server.py:120", "time": 2 kills the life with SIGKILL before it executes that line for the
 second time. Without a "kill", the file "lines" gets every line that the life has come to.
 
@@ -23,7 +23,7 @@ from epochfence.log.file import database, processor_lock
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.processor_lock import ProcessorLock
 from epochfence.settings import Settings
-from tests.support.programs.forked_lives import fork_lives, names_by_path
+from tests.support.programs.fork_loop import fork_lives, names_by_path
 
 MODULES = names_by_path(decider, partition, run, server, table, database, processor_lock)
 LINGER_S = 0.3

@@ -24,13 +24,13 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import CommittedBy, Outcome, Status
 from tests.support.independent.checker import check_log
 from tests.support.seeded.auditor import Auditor
+from tests.support.seeded.backend import Plan, World
 from tests.support.seeded.chance import Chance
 from tests.support.seeded.cluster import SeededCluster
 from tests.support.seeded.coordinators import REQUEST_COMES
-from tests.support.seeded.people import Person, draw_plans
+from tests.support.seeded.ledger_writers import LedgerWriters
+from tests.support.seeded.planners import Person, draw_plans
 from tests.support.seeded.processes import LeftInProcesses, Process, SeededLoop
-from tests.support.seeded.scribes import Scribes
-from tests.support.seeded.world import Plan, World
 from tests.support.simulation import isolated_runner
 
 REST_S = 60.0
@@ -96,7 +96,7 @@ class _Scene:
         self._world = World(chance, self._auditor, self._plans)
         self._cluster = kind(chance, self._auditor, chance.dice.randint(1, 3))
         self._scribe_names = ["scribe-0", "scribe-1", "scribe-2"] if ledgers else []
-        self._scribes = Scribes(chance, self._cluster, self._scribe_names)
+        self._scribes = LedgerWriters(chance, self._cluster, self._scribe_names)
         self._processes: dict[str, Process] = {}
         self._planner_of: dict[str, str] = {}
         self._works: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {}

@@ -15,8 +15,8 @@ from epochfence.clients.planner import Planner, Terms
 from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
 from epochfence.testing import MemoryCluster, run
-from tests.support.contract.attendants import until_it_crashes
 from tests.support.contract.compensator import SCENARIOS, Undo, compensator, end_epoch, fenced
+from tests.support.contract.dispatch_loops import until_it_crashes
 from tests.support.contract.planner import LONG_MS, Scenario
 from tests.support.waiting import eventually
 

@@ -18,7 +18,7 @@ from epochfence.clients.planner import Planner
 from epochfence.errors import ClusterError, FencedError, LogError
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 from epochfence.testing import MemoryCluster, run
-from tests.support.contract.attendants import until_it_crashes
+from tests.support.contract.dispatch_loops import until_it_crashes
 from tests.support.contract.gateway import SCENARIOS, Tool, gateway, opened, results
 from tests.support.contract.planner import Scenario, decisions_of
 from tests.support.waiting import eventually

@@ -11,7 +11,7 @@ NAMES = ("a", "b", "c")
 _ENTRIES = 6
 
 
-class Scribes:
+class LedgerWriters:
     """Each scribe enters its own bodies, each once: after a crash or a lost answer it reads the ledger first."""
 
     def __init__(self, chance: Chance, cluster: SeededCluster, names: list[str]) -> None:

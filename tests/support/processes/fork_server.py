@@ -11,7 +11,7 @@ from typing import Any
 REPOSITORY = Path(__file__).parents[3]
 
 
-class Lives:
+class ForkServer:
     """A context manager: at its end no life is left."""
 
     def __init__(self, directory: Path, module: str = "tests.support.programs.doomed_clients") -> None:
@@ -27,7 +27,7 @@ class Lives:
             text=True,
         )
 
-    def __enter__(self) -> "Lives":
+    def __enter__(self) -> "ForkServer":
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:

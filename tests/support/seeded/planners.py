@@ -8,9 +8,9 @@ from epochfence.clients.planner import GATEWAY, Planner, Terms
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.vocabulary import Orphans, Policy
 from tests.support.seeded.auditor import Auditor
+from tests.support.seeded.backend import Plan, World
 from tests.support.seeded.chance import Chance
 from tests.support.seeded.cluster import SeededCluster
-from tests.support.seeded.world import Plan, World
 
 WAYS = ("call", "open", "run", "step by step", "cancel", "cancel at once")
 _OWN = ("run", "step by step")

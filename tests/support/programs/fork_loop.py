@@ -1,4 +1,4 @@
-"""The main loop of a program that a test kills again and again. tests/support/processes/lives.py is its other end."""
+"""The main loop of a program that a test kills again and again. processes/fork_server.py is its other end."""
 
 import json
 import os
