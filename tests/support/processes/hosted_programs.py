@@ -1,5 +1,6 @@
 """Runs the manual's programs for web servers and workers, beside a mock warehouse."""
 
+import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -40,18 +41,20 @@ class Host:
         self.write(programs_of("guides/hosts.md") | {"warehouse.py": WAREHOUSE})
 
     def write(self, programs):
+        # Python would keep the bytecode of a file that was rewritten within a second at the same size.
+        shutil.rmtree(self.folder / "__pycache__", ignore_errors=True)
         for name, code in programs.items():
             (self.folder / name).write_text(code)
 
     def run(self, *words):
-        command = [sys.executable, "-B", *words]
+        command = [sys.executable, *words]
         return subprocess.run(command, cwd=self.folder, env=self.variables, capture_output=True, text=True, timeout=200)
 
     @contextmanager
     def serving(self, *words):
         with (self.folder / "server.log").open("w") as log:
             server = subprocess.Popen(
-                [sys.executable, "-B", *words], cwd=self.folder, env=self.variables, stdout=log, stderr=log
+                [sys.executable, *words], cwd=self.folder, env=self.variables, stdout=log, stderr=log
             )
         try:
             yield server
