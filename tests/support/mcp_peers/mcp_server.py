@@ -56,7 +56,9 @@ def note(what: str) -> None:
 
 
 def wait_for(name: str) -> None:
-    """Wait until a test has made the file."""
+    """Wait until a test has made the file. No test makes `never`, so that wait needs no polling."""
+    if name == "never":
+        threading.Event().wait()
     while name and not (FOLDER / name).exists():
         time.sleep(_POLL_S)
 
