@@ -431,12 +431,15 @@ def test_a_folder_that_cannot_be_written_is_named(own: Fence) -> None:
 
 @pytest.mark.rotating(one_in=2, each="how")
 @pytest.mark.parametrize("how", ["timeout", "abort", "kill"])
-def test_a_call_that_the_typescript_client_gives_up_is_undone(seats: Fence, how: str) -> None:
-    seat = f"typescript {how}"
-    script = node_packages.script("give_up.mjs", how, seat, *command_line("mcp", str(seats.config)))
+def test_a_call_that_the_typescript_client_gives_up_is_undone(seats: Fence, how: str, tmp_path: Path) -> None:
+    seat, give_up = f"typescript {how}", tmp_path / "give up"
+    script = node_packages.script("give_up.mjs", how, seat, str(give_up), *command_line("mcp", str(seats.config)))
     variables = {**environment(), **seats.variables}
-    with subprocess.Popen(script, env=variables, stdin=subprocess.PIPE) as typescript:
-        until(lambda: seat in seats.held(), "the seat to be taken")
+    with subprocess.Popen(script, env=variables) as typescript:
+        try:
+            until(lambda: (seats.data / "seats").exists() and seat in seats.held(), "the seat to be taken")
+        finally:
+            give_up.touch()
     assert typescript.returncode == 0
     assert seat in seats.held()
     seats.let(f"{seat} is said")
