@@ -4,6 +4,7 @@ The time includes the processes that a test starts. It excludes containers, and 
 """
 
 import os
+import sys
 import time
 import xml.etree.ElementTree as ET
 from collections import Counter, defaultdict
@@ -19,10 +20,21 @@ _SCAN_EVERY_S = 0.5
 """A scan of /proc takes longer than most unit tests."""
 
 
+def _has_children() -> bool:
+    """Whether a scan of /proc can find any."""
+    if sys.platform != "linux":
+        return False
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
+
+
 def measure_descendants() -> float:
     """The CPU seconds of this process's descendants. Without /proc, only those that have ended count."""
     children = defaultdict(list)
-    for process in Path("/proc").glob("[0-9]*"):
+    for process in Path("/proc").glob("[0-9]*") if _has_children() else ():
         with suppress(OSError, IndexError):  # it has ended
             fields = (process / "stat").read_bytes().rpartition(b")")[2].split()
             children[int(fields[1])].append((int(process.name), sum(map(int, fields[11:15]))))
