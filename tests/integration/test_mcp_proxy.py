@@ -78,6 +78,7 @@ def seats(log: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Iter
 def client(seats: Fence) -> Iterator[Client]:
     with seats.client() as client:
         yield client
+        seats.let("the end")  # the proxy ends only when its server has answered every call
 
 
 @pytest.fixture
@@ -138,7 +139,7 @@ def test_an_answer_in_time_is_the_servers_own(client: Client) -> None:
 
 
 def test_a_batch_does_not_go_round_the_fence(seats: Fence, client: Client) -> None:
-    call = {"name": "mail", "arguments": {"to": "a batch", "say_when": "never"}}
+    call = {"name": "mail", "arguments": {"to": "a batch", "say_when": "the end"}}
     for number in count():  # a slow machine may not begin the call
         client.say([{"id": f"b{number}", "method": "tools/call", "params": call}, {"id": "ping", "method": "ping"}])
         if "was not started" not in (said := words(client.result(f"b{number}"))):
@@ -365,7 +366,7 @@ def test_two_calls_at_once_with_one_key_are_one(seats: Fence, client: Client) ->
 
 @pytest.mark.parametrize("seat", ["\ud800", "\x00", "é" * 100_000], ids=["half a character", "nul", "long"])
 def test_arguments_of_any_kind_are_fenced(seats: Fence, client: Client, seat: str) -> None:
-    said = too_late(client, "mail", to=seat, say_when="never")
+    said = too_late(client, "mail", to=seat, say_when="the end")
     assert said.startswith("It is not known whether mail was done")
 
 

@@ -15,7 +15,7 @@ from tests.support.servers.fenced import fence as fence_on
 from tests.support.waiting import eventually
 
 HELD_BACK_S = 8
-"""The timeout of a tool in the scenarios that wait for the deadline of a call or of a crashed undo."""
+"""The timeout of a tool in the scenarios that wait for the deadline of a call or of an undo."""
 
 
 class Shop:
@@ -183,7 +183,7 @@ def test_while_an_undo_fails_a_person_is_told_and_the_earlier_calls_wait(play, m
     monkeypatch.setattr("epochfence.calls.undoing.rules._RETRY_FIRST_MS", 20)
 
     async def scene(shop):
-        fence, add = await shop.replica()
+        fence, add = await shop.replica(timeout=HELD_BACK_S)
         await shop.book(fence, add, "abc")
         shop.is_down_for = {"b"}
         rollback = asyncio.create_task(fence.rollback("trip"))
