@@ -9,13 +9,13 @@ also send an OK to close a call, and they run no undo:
 | any other    | no repetition             | a repetition from the second undo  |
 """
 
+from collections import OrderedDict
 from typing import NamedTuple
 
 from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
 from epochfence.protocol.conventions.remarks import Why, remark_of
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
-from epochfence.system.bounded_dict import BoundedDict
 
 _MAX_CALLS = 10_000
 _BY_HAND = Why.BY_HAND.encode()
@@ -32,7 +32,7 @@ class RepeatedUndos:
     """Follows the OKs of one partition. Taking a decision again, as after an abort, gives the same answer."""
 
     def __init__(self) -> None:
-        self._closed: BoundedDict[bytes, _ClosedWithoutUndo] = BoundedDict(_MAX_CALLS)
+        self._closed: OrderedDict[bytes, _ClosedWithoutUndo] = OrderedDict()
 
     def may_need(self, key: bytes, value: bytes) -> bool:
         """Whether `take` may need the decision about this encoded Compensation, even if it is the call's first OK."""
@@ -46,7 +46,7 @@ class RepeatedUndos:
         is_double = decision.reason is Reason.DOUBLE_COMPENSATION
         if not _is_from_undo(decision):
             if not is_double:
-                self._closed[key] = _ClosedWithoutUndo(decision.incarnation)
+                self._remember(key, _ClosedWithoutUndo(decision.incarnation))
             return False
         if not is_double:
             if decision.verdict is not Verdict.REJECT:  # the first OK under a new key, after a late effect
@@ -56,9 +56,15 @@ class RepeatedUndos:
         if closed is None or closed.incarnation != decision.incarnation:
             return True
         if closed.first_undo is None:
-            self._closed[key] = closed._replace(first_undo=decision.execution_id)
+            self._remember(key, closed._replace(first_undo=decision.execution_id))
             return False
         return closed.first_undo != decision.execution_id
+
+    def _remember(self, key: bytes, closed: _ClosedWithoutUndo) -> None:
+        self._closed[key] = closed
+        self._closed.move_to_end(key)
+        if len(self._closed) > _MAX_CALLS:
+            self._closed.popitem(last=False)
 
 
 def _is_from_undo(ok: Decision) -> bool:
