@@ -45,6 +45,7 @@ def compare_with_the_fold(module: str) -> None:
     for name in proof.STORIES:
         proof.test_no_event_of_a_usual_call_falls_back(name)
     proof.test_ids_that_admission_refuses_are_not_opened()
+    proof.test_an_unknown_id_is_undecodable_until_it_is_registered()
     proof.test_late_successes_that_look_usual_and_are_not()
     proof.test_each_end_of_a_doubt_is_counted_on_both_paths()
     for seed in range(4):

@@ -26,15 +26,26 @@ from epochfence.protocol.events import Event
 from epochfence.protocol.records import CallRecord, RememberedOrphan
 from epochfence.protocol.vocabulary import RULES_VERSION, Orphans, Outcome, Status
 from epochfence.settings import Settings
-from epochfence.wire.codec import MAX_RECORD_BYTES, NoLookup, OutputDecoder, encode_record
+from epochfence.wire.codec import (
+    CONFLUENT_FRAME_BYTES,
+    MAX_RECORD_BYTES,
+    EventDecoder,
+    NoLookup,
+    OutputDecoder,
+    encode_record,
+    registry_id,
+)
 from epochfence.wire.errors import DecodeError
+from epochfence.wire.resolve import SchemaResolver
 from epochfence.wire.routing import partition_of
+from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, TOPIC_OF_EVENT, load_schema
 from epochfence.wire.varint import write_long
 from tests.support.logs import doubts
 from tests.support.logs.both_paths import Arrived, BothPaths, arrived, damaged_at, live_at_random
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 from tests.support.logs.memory_archive import NAMES
 from tests.support.logs.memory_log import FACTS
+from tests.support.logs.registered_schemas import COPIES, OTHERS, RegisteredSchemas
 
 TESTS = Path(__file__).parents[1]
 VECTORS = sorted((TESTS / "vectors" / "logs").glob("*.json"))
@@ -235,7 +246,7 @@ def test_random_and_damaged_events() -> None:
 @pytest.mark.once
 @pytest.mark.parametrize("seed", range(100, 104))
 def test_many_random_and_damaged_events(seed: int) -> None:
-    live_at_random(seed, 5_000, on_disk=seed % 2 == 0)
+    live_at_random(seed, 5_000, on_disk=seed % 2 == 0, registered=seed >= 102)
 
 
 @pytest.mark.rotating(one_in=4)
@@ -302,6 +313,116 @@ def test_keys_of_each_length_are_routed_as_librdkafka_routes_them() -> None:
         both.decide(arrived(call(call_id=call_id)), 5)
     both.commit()
     assert both.fell_back == sum(partition_of(call_id.encode(), 3) != 2 for call_id in ids)
+
+
+# ---- Confluent's framing ----------------------------------------------------------------------------------------
+
+
+def told_in(variant: str, events: list[Event]) -> BothPaths:
+    """Each event is decided twice. The first time is aborted, and leaves the ids known."""
+    registry = RegisteredSchemas()
+    both = BothPaths(Parameters(), lookup=registry)
+    for record in (arrived(event)._replace(value=registry.encode(event, variant)) for event in events):
+        both.decide(record, 5)
+        both.abort()
+        both.decide(record, 5)
+        both.commit()
+    return both
+
+
+def without_checkpoints(both: BothPaths) -> list[object]:
+    """The chain covers the bytes of the inputs, so it differs with their framing."""
+    return [replace(OUTPUTS.decision(value), checkpoint=None) for value in both.decisions]
+
+
+@pytest.mark.parametrize("variant", COPIES)
+def test_no_usual_event_with_a_registered_copy_of_its_schema_falls_back(variant: str) -> None:
+    for events in STORIES.values():
+        both = told_in(variant, events)
+        assert both.fell_back == 0
+        assert without_checkpoints(both) == without_checkpoints(told(events))
+
+
+@pytest.mark.parametrize("variant", OTHERS)
+def test_an_event_with_another_registered_schema_is_left_to_the_fold(variant: str) -> None:
+    events = STORIES["reported"]
+    both = told_in(variant, events)
+    assert both.fell_back == len(events)
+    if variant in ("foreign", "invalid"):
+        assert {OUTPUTS.decision(value).reason for value in both.decisions} == {"UNDECODABLE"}
+    else:
+        assert without_checkpoints(both) == without_checkpoints(told(events))
+
+
+def test_an_unknown_id_is_undecodable_until_it_is_registered() -> None:
+    registry = RegisteredSchemas()
+    both = BothPaths(Parameters(), lookup=registry)
+    record = arrived(call())._replace(value=registry.encode(call(), "older"))
+    texts, registry.texts = registry.texts, {}
+    both.decide(record, 5)
+    registry.texts = texts
+    both.decide(record, 5)
+    both.commit()
+    assert [OUTPUTS.decision(value).reason for value in both.decisions] == ["UNDECODABLE", "NONE"]
+
+
+def test_an_id_that_is_known_on_one_input_is_not_believed_on_another() -> None:
+    """A Result and a Compensation have the same layout."""
+    registry = RegisteredSchemas()
+    both = BothPaths(Parameters(), lookup=registry)
+    late = arrived(result(2))._replace(value=registry.encode(result(2), "same"))
+    for record in (arrived(call()), arrived(timeout(1)), late, late._replace(input=arrived(compensation(2)).input)):
+        both.decide(record, 5)
+    both.commit()
+    assert OUTPUTS.decision(both.decisions[-1]).reason == "UNDECODABLE"
+
+
+def test_while_the_registry_is_down_a_known_id_is_decided_and_a_new_one_waits() -> None:
+    registry = RegisteredSchemas()
+    both = BothPaths(Parameters(), lookup=registry)
+    first, second, answer = (
+        arrived(event)._replace(value=registry.encode(event, "same"))
+        for event in (call(), call(call_id="8"), result(1))
+    )
+    both.decide(first, 5)
+    registry.is_down = True
+    both.decide(second, 5)
+    for side in (both.fused, both.folded):
+        side.task.merge.offer(answer.input, 5, 0, answer.key, answer.value)
+        side.task.merge.reached_end(answer.input)
+        assert (side.task.decide(1, 0, side), str(side.task.blocked_by)) == (0, "the registry is down")
+    registry.is_down = False
+    for side in (both.fused, both.folded):
+        assert side.task.decide(1, 0, side) == 1
+    both.commit()
+    assert [OUTPUTS.decision(value).verdict for value in both.decisions] == ["OPEN", "OPEN", "COMMIT"]
+    assert both.fell_back == 2
+
+
+def test_random_and_damaged_events_with_registered_schemas() -> None:
+    both = live_at_random(0, 1_500, registered=True)
+    assert 0 < both.fell_back < len(both.decisions) * 0.75
+
+
+@pytest.mark.parametrize("variant", ["java", "older"])
+def test_a_known_id_is_read_as_schema_resolution_reads_it(variant: str) -> None:
+    """Earlier releases resolve each such value, and their logs must replay to the same decisions."""
+
+    registry = RegisteredSchemas()
+    for event in STORIES["cleaned up"][:4]:
+        topic, value = TOPIC_OF_EVENT[type(event)], registry.encode(event, variant)
+        decode = EventDecoder(topic, registry)
+        writer, reader = registry.texts[registry_id(value)], load_schema(EVENT_SCHEMAS[topic])
+        resolve = SchemaResolver(writer, reader, CLASSES, ENUMS, refuse_unrecognized=True)
+        for at in range(CONFLUENT_FRAME_BYTES, len(value)):
+            longest_number = value[:at] + bytes([value[at] | 128]) + b"\x80" * 8 + b"\0" + value[at + 1 :]
+            for damaged in (value, *damaged_at(value, at), longest_number):
+                try:
+                    resolved, end = resolve(damaged, CONFLUENT_FRAME_BYTES)
+                except DecodeError:
+                    resolved, end = None, 0
+                assert decode(b"7", damaged) == (resolved if end == len(damaged) else None)
+        assert decode.registered_forms[registry_id(value)]
 
 
 # ---- the rows at a start ----------------------------------------------------------------------------------------

@@ -117,7 +117,7 @@ class PartitionTask:
         self._index = None if snapshots is None else snapshots.index
         self._fused: FusedPath | None = None
         if (is_compiled() if fused is None else fused) and state.partition.rules_version in KNOWN_RULES:
-            self._fused = FusedPath(number, facts, state.partition, self._index)
+            self._fused = FusedPath(number, facts, state.partition, decoders, self._index)
         self._chain = state.chain
         self._stored = state.stored
         self._partition.keep_closed_in(state.stored)

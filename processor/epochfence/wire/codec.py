@@ -20,7 +20,7 @@ from epochfence.wire.compiler import Encoder
 from epochfence.wire.data_files import schema_in, schema_text
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import fingerprint
-from epochfence.wire.own_codecs import checkpoint_encoders, forms, own_decoder, own_encoder
+from epochfence.wire.own_codecs import checkpoint_encoders, forms, own_decoder, own_encoder, released_shapes
 from epochfence.wire.resolve import SchemaResolver
 from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_OF_EVENT, load_schema
 from epochfence.wire.varint import read_long, write_long
@@ -29,7 +29,9 @@ SINGLE_OBJECT_MAGIC: Final = b"\xc3\x01"
 FRAME_BYTES: Final = 10
 """The length of the single-object header: two fixed bytes and eight bytes of fingerprint."""
 CONFLUENT_MAGIC: Final = b"\0"
-_CONFLUENT_FRAME_BYTES: Final = 5
+CONFLUENT_FRAME_BYTES: Final = 5
+NO_REGISTRY_ID: Final = -1
+_MAX_REGISTRY_IDS: Final = 4_096
 
 MAX_RECORD_BYTES: Final = 1 << 20
 """The largest record that is read, as the sum of key and value. A topic's max.message.bytes limits only the compressed
@@ -76,14 +78,21 @@ def frame(schema: str) -> bytes:
     return SINGLE_OBJECT_MAGIC + fingerprint(load_schema(schema))
 
 
+def registry_id(value: bytes) -> int:
+    """The id of the schema in a value with Confluent's framing, or NO_REGISTRY_ID for any other value."""
+    if len(value) < CONFLUENT_FRAME_BYTES or value[0] != 0:
+        return NO_REGISTRY_ID
+    return value[1] << 24 | value[2] << 16 | value[3] << 8 | value[4]
+
+
 def encode_body(schema: str, value: object) -> bytes:
     """The Avro bytes of a value without a header."""
     return own_encoder(schema)(value)
 
 
 class ValueDecoder:
-    """Decodes the values of one topic. Compiled decoders read every released form of this program's schema. Avro's
-    schema resolution reads the values of other writers."""
+    """Decodes the values of one topic. Compiled decoders read every released form of this program's schema, also
+    under a registry's id. Avro's schema resolution reads the values of other writers."""
 
     def __init__(self, schema: str, lookup: SchemaLookup) -> None:
         self._schema = schema
@@ -91,6 +100,8 @@ class ValueDecoder:
         self._own = own_decoder(schema)
         self._lookup = lookup
         self._resolvers: dict[str, SchemaResolver] = {}
+        self.registered_forms: dict[int, str] = {}
+        """The released form under each id that the registry has, or "" for another schema. An id keeps its meaning."""
 
     def decode(self, value: bytes | None) -> Any:
         """The value as the topic's record type. Raises DecodeError, or ClusterError if the source of a schema does not
@@ -117,23 +128,37 @@ class ValueDecoder:
             form = forms(self._schema).get(value[2:FRAME_BYTES])
             if form is not None:
                 return own_decoder(form), FRAME_BYTES
+        schema_id = registry_id(value)
+        if schema_id != NO_REGISTRY_ID:
+            form = self._registered_form(schema_id)
+            if form:
+                return own_decoder(form), CONFLUENT_FRAME_BYTES
         return self._resolver_of(value)
 
+    def _registered_form(self, schema_id: int) -> str:
+        form = self.registered_forms.get(schema_id)
+        if form is None:
+            shape = self._resolver(self._lookup.by_registry_id(schema_id)).writer_shape
+            form = next((name for name, own in released_shapes(self._schema).items() if own == shape), "")
+            if len(self.registered_forms) >= _MAX_REGISTRY_IDS:
+                self.registered_forms.clear()
+            self.registered_forms[schema_id] = form
+        return form
+
     def _resolver_of(self, value: bytes) -> tuple[SchemaResolver, int]:
-        if value[:2] == SINGLE_OBJECT_MAGIC and len(value) >= FRAME_BYTES:
-            start, named = FRAME_BYTES, value[2:FRAME_BYTES]
-            form = forms(self._schema).get(named)
-            text = self._lookup.by_fingerprint(named) if form is None else schema_text(form)
-        elif value[:1] == CONFLUENT_MAGIC and len(value) >= _CONFLUENT_FRAME_BYTES:
-            start = _CONFLUENT_FRAME_BYTES
-            text = self._lookup.by_registry_id(int.from_bytes(value[1:start], "big"))
-        else:
+        schema_id = registry_id(value)
+        if schema_id != NO_REGISTRY_ID:
+            return self._resolver(self._lookup.by_registry_id(schema_id)), CONFLUENT_FRAME_BYTES
+        if value[:2] != SINGLE_OBJECT_MAGIC or len(value) < FRAME_BYTES:
             raise DecodeError("neither single-object nor Confluent framing")
+        named = value[2:FRAME_BYTES]
+        form = forms(self._schema).get(named)
+        text = self._lookup.by_fingerprint(named) if form is None else schema_text(form)
+        return self._resolver(text), FRAME_BYTES
+
+    def _resolver(self, text: str | None) -> SchemaResolver:
         if text is None:
             raise DecodeError("its writer's schema was not found")
-        return self._resolver(text), start
-
-    def _resolver(self, text: str) -> SchemaResolver:
         resolver = self._resolvers.get(text)
         if resolver is None:
             resolver = SchemaResolver(
@@ -154,6 +179,7 @@ class EventDecoder:
 
     def __init__(self, topic: str, lookup: SchemaLookup) -> None:
         self._values = ValueDecoder(EVENT_SCHEMAS[topic], lookup)
+        self.registered_forms = self._values.registered_forms
 
     def __call__(self, key: bytes | None, value: bytes | None) -> Event | None:
         """The event, or None if the bytes are no event. Raises ClusterError if the source of a schema does not

@@ -15,7 +15,7 @@ from epochfence.wire.compiler_write import EncoderSource
 from epochfence.wire.data_files import earlier_schema_names, schema_in
 from epochfence.wire.fingerprint import fingerprint
 from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, load_schema
-from epochfence.wire.shapes import parse_record
+from epochfence.wire.shapes import Record, parse_record
 
 if TYPE_CHECKING:
     from epochfence.wire.compiler_append import AppendingSource
@@ -42,6 +42,15 @@ def forms(schema: str) -> dict[bytes, str]:
     """Fingerprint -> name, for each released form of a schema, today's last."""
     names = (*(form for form in earlier_schema_names() if _today(form) == schema), schema)
     return {fingerprint(load_schema(name)): name for name in names}
+
+
+@cache
+def released_shapes(schema: str) -> dict[str, Record]:
+    """Name -> shape, for each released form of a schema.
+
+    Docs, defaults, namespaces and Java's hints are no part of a shape, so a registered copy may differ in them.
+    """
+    return {form: parse_record(load_schema(form)) for form in forms(schema).values()}
 
 
 @cache

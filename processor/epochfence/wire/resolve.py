@@ -7,12 +7,13 @@ schema with known parts. Its output is converted with a check of every type.
 import io
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from enum import StrEnum
 from typing import Any
 
 import fastavro
 
-from epochfence.wire.errors import DecodeError
+from epochfence.wire.errors import DecodeError, UnsupportedSchemaError
 from epochfence.wire.shapes import (
     UNRECOGNIZED,
     Array,
@@ -63,10 +64,16 @@ class SchemaResolver:
         self._named: dict[str, Any] = {}
         self._writer: Any = None
         self._failure: str | None = None
+        self.writer_shape: Record | None = None
+        """The shape of the writer's values, if its schema is valid and has only types that the compiler knows."""
         try:
-            self._writer = self._parse_writer(writer_schema)
+            schema = self._copy_writer(writer_schema)
+            self._writer = self._parse_writer(schema)
         except DecodeError as error:
             self._failure = str(error)
+            return
+        with suppress(UnsupportedSchemaError):
+            self.writer_shape = parse_record(schema)
 
     def __call__(self, buffer: bytes, offset: int) -> tuple[Any, int]:
         """For any bytes this raises only DecodeError."""
@@ -94,7 +101,7 @@ class SchemaResolver:
             offset = walk(written["type"], self._named, buffer, offset)
         raise DecodeError(f"the writer's schema has no field {field}")
 
-    def _parse_writer(self, text: str) -> Any:
+    def _copy_writer(self, text: str) -> dict[str, Any]:
         if len(text) > MAX_SCHEMA_CHARACTERS:
             raise DecodeError(f"the writer's schema is longer than {MAX_SCHEMA_CHARACTERS} characters")
         try:
@@ -107,6 +114,9 @@ class SchemaResolver:
         name = schema.get("name")
         if not isinstance(name, str) or name.rpartition(".")[2] != self._shape.name:
             raise DecodeError(f"the writer's schema is not one of {self._shape.name}")
+        return schema
+
+    def _parse_writer(self, schema: dict[str, Any]) -> Any:
         try:
             return fastavro.parse_schema(schema, named_schemas=self._named)
         except MemoryError:

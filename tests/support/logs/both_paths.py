@@ -20,6 +20,7 @@ from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 from tests.support.logs.memory_log import FACTS
 from tests.support.logs.memory_store import MemoryStore
+from tests.support.logs.registered_schemas import RegisteredSchemas
 
 NO_CLOCK_MS = 2**60
 
@@ -237,14 +238,21 @@ def damaged_at(value: bytes, at: int) -> Iterator[bytes]:
     yield before + bytes([byte | 128, 0]) + after
 
 
-def live_at_random(seed: int, events: int, *, on_disk: bool = False) -> BothPaths:
-    """Random and damaged events, with aborts, forgetting, postponed tables and changing parameters."""
+def live_at_random(seed: int, events: int, *, on_disk: bool = False, registered: bool = False) -> BothPaths:
+    """Random and damaged events, with aborts, forgetting, postponed tables and changing parameters.
+
+    With `registered`, most of them have Confluent's framing.
+    """
     chance = random.Random(seed)
-    both = BothPaths(PARAMETERS, number=1, facts=TWO_PARTITIONS, on_disk=on_disk)
+    registry = RegisteredSchemas()
+    both = BothPaths(PARAMETERS, number=1, facts=TWO_PARTITIONS, lookup=registry, on_disk=on_disk)
     source, now_ms = RandomEvents(chance, both.folded.partition), chance.choice([-500, 1_700_000_000_000])
     for _ in range(events):
         now_ms += chance.randrange(-4, 24)
-        record = arrived(source.next(now_ms))
+        event = source.next(now_ms)
+        record = arrived(event)
+        if registered and chance.random() < 0.9:
+            record = record._replace(value=registry.encode_at_random(event, chance))
         value, fate = record.value or b"", chance.random()
         if fate < 0.04:
             record = record._replace(value=chance.choice(list(damaged_at(value, chance.randrange(len(value))))))

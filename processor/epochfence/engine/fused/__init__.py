@@ -2,8 +2,8 @@
 
 `protocol/fold.py` and `protocol/ledgers.py` define the rules. This package is a faster way to the same bytes, for the
 events that most calls consist of. It hands every other record to the fold: one that is rejected at admission or cannot
-be decoded, one of another writer's schema, and each row that is not listed in `calls.py` and `ledgers.py`. A start and
-an audit use only the fold, so they check what this package has decided.
+be decoded, one of another writer's schema, the first one with each id of a registry, and each row that is not listed in
+`calls.py` and `ledgers.py`. A start and an audit use only the fold, so they check what this package has decided.
 
 The layout is what makes it fast:
 

@@ -7,9 +7,9 @@ from mypy_extensions import i64
 from epochfence.engine.fused.reading import Reader, UnusualError, begins_with
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES, MAX_LABELS
 from epochfence.protocol.vocabulary import Cause, EventType, Orphans, Outcome, Policy
-from epochfence.wire.codec import FRAME_BYTES, frame
+from epochfence.wire.codec import CONFLUENT_FRAME_BYTES, FRAME_BYTES, EventDecoder, frame, registry_id
 from epochfence.wire.data_files import schema_in
-from epochfence.wire.schemas import INPUT_TOPICS
+from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS
 
 ANY_INCARNATION: Final = -1
 """The incarnation of a Timeout that names none."""
@@ -18,11 +18,10 @@ _TOOL_CALLS: Final = INPUT_TOPICS.index("tool-calls")
 _TIMEOUTS: Final = INPUT_TOPICS.index("timeouts")
 _RESULTS: Final = INPUT_TOPICS.index("results")
 
-_TOOL_CALL: Final = frame("tool_call")
-_TOOL_CALL_WITHOUT_LABELS: Final = frame(schema_in(1, "tool_call"))
-_TIMEOUT: Final = frame("timeout")
-_RESULT: Final = frame("result")
-_COMPENSATION: Final = frame("compensation")
+_WITHOUT_LABELS: Final[str] = schema_in(1, "tool_call")
+_WITHOUT_LABELS_HEADER: Final[bytes] = frame(_WITHOUT_LABELS)
+_FORMS: Final[list[str]] = [EVENT_SCHEMAS[topic] for topic in INPUT_TOPICS]
+_HEADERS: Final[list[bytes]] = [frame(form) for form in _FORMS]
 
 # The symbols that this path knows. Each list is the beginning of the enum in the schema.
 _POLICIES: Final = [Policy.COMPENSATE, Policy.REPLAY]
@@ -33,9 +32,13 @@ _COMPENSATION_OUTCOMES: Final = [Outcome.OK]
 
 
 class EventFields:
-    """The record that was read last. A field that its event does not have keeps an older value. Texts are UTF-8."""
+    """The record that was read last. A field that its event does not have keeps an older value. Texts are UTF-8.
 
-    def __init__(self) -> None:
+    It knows a registry's id once the input's decoder has looked it up. So only the fold ever waits for a registry.
+    """
+
+    def __init__(self, decoders: tuple[EventDecoder, ...]) -> None:
+        self._registered_forms = [decoder.registered_forms for decoder in decoders]
         self._reader = Reader()
         self.kind = EventType.NONE
         self.event_id = b""
@@ -63,29 +66,33 @@ class EventFields:
         Raises the errors of Reader.
         """
         reader = self._reader
-        reader.begin(value, FRAME_BYTES)
+        form = self._skip_header(input, value)
+        is_newest = form == _FORMS[input]
+        if not is_newest and (input != _TOOL_CALLS or form != _WITHOUT_LABELS):
+            raise UnusualError
+        self.event_id = reader.text()
+        reader.skip_equal(key)
         if input == _TOOL_CALLS:
-            has_labels = begins_with(value, _TOOL_CALL)
-            self._read_ids(key, value, _TOOL_CALL if has_labels else _TOOL_CALL_WITHOUT_LABELS)
             self._read_tool_call()
-            if has_labels:
+            if is_newest:
                 self._skip_labels()
         elif input == _TIMEOUTS:
-            self._read_ids(key, value, _TIMEOUT)
             self._read_timeout()
         elif input == _RESULTS:
-            self._read_ids(key, value, _RESULT)
             self._read_answer(EventType.RESULT, _RESULT_OUTCOMES)
         else:
-            self._read_ids(key, value, _COMPENSATION)
             self._read_answer(EventType.COMPENSATION, _COMPENSATION_OUTCOMES)
         reader.end()
 
-    def _read_ids(self, key: bytes, value: bytes, header: bytes) -> None:
-        if not begins_with(value, header):
-            raise UnusualError
-        self.event_id = self._reader.text()
-        self._reader.skip_equal(key)
+    def _skip_header(self, input: int, value: bytes) -> str:
+        """Begin to read after the header. Returns the form of the schema that it names, or "" if that is not known."""
+        if value[0] == 0:
+            self._reader.begin(value, CONFLUENT_FRAME_BYTES)
+            return self._registered_forms[input].get(registry_id(value), "")
+        self._reader.begin(value, FRAME_BYTES)
+        if begins_with(value, _HEADERS[input]):
+            return _FORMS[input]
+        return _WITHOUT_LABELS if begins_with(value, _WITHOUT_LABELS_HEADER) else ""
 
     def _read_tool_call(self) -> None:
         reader = self._reader

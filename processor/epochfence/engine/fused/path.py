@@ -16,7 +16,7 @@ from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord, copy_record
 from epochfence.protocol.snapshot import UnfinishedIndex
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
-from epochfence.wire.codec import MAX_RECORD_BYTES
+from epochfence.wire.codec import MAX_RECORD_BYTES, EventDecoder
 from epochfence.wire.routing import murmur2_partition
 
 KNOWN_RULES: Final = (3,)
@@ -32,13 +32,18 @@ class FusedPath:
     """The fused path of partition `number`, whose rules must be among KNOWN_RULES."""
 
     def __init__(
-        self, number: int, facts: TopicFacts, partition: Partition, index: UnfinishedIndex | None = None
+        self,
+        number: int,
+        facts: TopicFacts,
+        partition: Partition,
+        decoders: tuple[EventDecoder, ...],
+        index: UnfinishedIndex | None = None,
     ) -> None:
         self._index = index
         self._number = number
         self._partition_count = facts.partition_count
         self._partition = partition
-        self._event = EventFields()
+        self._event = EventFields(decoders)
         self._request = LedgerRequest()
         self._writer = DecisionWriter(number, facts.input_topics, partition.rules_version)
         self._counts = [0] * len(CASES)
