@@ -108,6 +108,11 @@ def test_the_timeouts_of_the_settings_are_in_force() -> None:
     assert config("processor_producer", **settings)["transaction.timeout.ms"] == 30_000
 
 
+@pytest.mark.parametrize("session_timeout_ms", [6_000, 1_800_000])
+def test_a_processor_hears_of_a_rebalance_within_half_a_second(session_timeout_ms: int) -> None:
+    assert config("processor_consumer", session_timeout_ms=session_timeout_ms)["heartbeat.interval.ms"] < 500
+
+
 @pytest.mark.parametrize("transaction_timeout_ms", [10_000, 900_000])
 def test_a_processor_may_be_held_up_by_a_stopped_transaction_without_losing_its_place(
     transaction_timeout_ms: int,

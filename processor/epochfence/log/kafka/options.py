@@ -148,8 +148,9 @@ def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> 
         # One task needs partition p of all four inputs. `range` keeps them together (engine/kafka/ownership.py).
         "partition.assignment.strategy": "range",
         "session.timeout.ms": settings.session_timeout_ms,
-        # A third of the session timeout, so that two lost heartbeats do not end the session.
-        "heartbeat.interval.ms": min(3_000, settings.session_timeout_ms // 3),
+        # A worker learns only by a heartbeat that another has left, and the moved partitions wait until then. While
+        # librdkafka has nothing else to do, it sends one every 500 ms at most.
+        "heartbeat.interval.ms": 250,
         # A start may load a large table between two polls, or wait for the open transaction of a stopped process.
         # Heartbeats continue without polls, and the transaction timeout ends a transaction that hangs.
         "max.poll.interval.ms": max(900_000, settings.session_timeout_ms, 2 * settings.transaction_timeout_ms),
