@@ -50,7 +50,7 @@ SECTIONS = {
     "huge": Section(partial(throughput.section, HUGE), 1),
     "scale": Section(scale.section, 1),
     "publish": Section(publishing.section, 1),
-    "rebalance": Section(rebalance.section, 1),
+    "rebalance": Section(rebalance.section, 3),
     "fleet": Section(fleet.section, 3),
     "counts": Section(counts.section, 1),
 }
@@ -60,9 +60,9 @@ SECTIONS = {
 def prepare(sections: list[str]) -> None:
     """Build what the sections would build at their first run, into build/."""
     stage.broker_jars()
-    if {"small", "large", "latency"} & set(sections):
+    if {"small", "large", "latency", "rebalance"} & set(sections):
         java_program.command([])
-    if {"latency", "small", "release", "start", "call", "rollback", "mcp"} & set(sections):
+    if {"latency", "small", "release", "start", "call", "rollback", "mcp", "rebalance"} & set(sections):
         earlier_release.compiled_package()
     if "durable" in sections:
         compare.python_of_peers()

@@ -1,4 +1,5 @@
 """The regression guard: a short run whose ratios to the pass-through are held against those of bench/expected.json.
+Events with Confluent's framing are compared with those in the default framing instead.
 
 It compares ratios of one run and the bytes of a closed call, never times. They are much the same on another machine,
 but with large bodies they depend on its speed of SHA-256. Rates and latencies feel every other program, so on a busy
@@ -21,14 +22,14 @@ from typing import NamedTuple
 
 from bench.calls import agent_latency
 from bench.calls.client_latency import quantiles
-from bench.harness import machine, made_table
+from bench.harness import machine, made_table, registry
 from bench.harness.backlog import Backlog, fill
-from bench.harness.contestants import ours, pass_through
+from bench.harness.contestants import ours, pass_through, with_registry
 from bench.harness.processes import ROOT, running
 from bench.harness.stage import Stage, broker, new_stage
-from bench.harness.workload import HUGE, LARGE, SMALL
+from bench.harness.workload import HUGE, LARGE, REGISTERED, SMALL
 from bench.processor import latency
-from bench.processor.throughput import measure
+from bench.processor.throughput import Run, measure
 from bench.turns import counts
 
 EXPECTED = ROOT / "bench" / "expected.json"
@@ -53,6 +54,7 @@ class Tolerance(NamedTuple):
 TOLERANCES = {
     "cpu": Tolerance(1.25, None),
     "rate": Tolerance(None, 0.65),
+    "framing": Tolerance(None, 0.9),
     "latency": Tolerance(1.75, None),
     "memory": Tolerance(1.15, None),
     "function": Tolerance(1.15, None),
@@ -65,6 +67,7 @@ def attempts(bootstrap: str, directory: Path, *, few: bool = False) -> Iterator[
     """Each attempt is measured when it is asked for."""
     share = 0.05 if few else 1.0
     backlogs = [fill(new_stage("check", bootstrap), mix, int(share * events)) for mix, events in _EVENTS.items()]
+    registered = fill(new_stage("check", bootstrap), REGISTERED, backlogs[0].events)
     tables = {calls: new_stage("check", bootstrap) for calls in (0, int(share * _CLOSED_CALLS))}
     for calls, stage in tables.items():
         made_table.write(stage, calls, closed=True, body_bytes=SMALL.body_bytes)
@@ -74,22 +77,30 @@ def attempts(bootstrap: str, directory: Path, *, few: bool = False) -> Iterator[
         busy: list[float] = []
         found = _start_ratios(tables, directory)
         for backlog in backlogs:
-            found |= _throughput_ratios(backlog, directory, busy)
+            peer, mine = (measure(backlog, who, directory) for who in (pass_through(), ours(1)))
+            busy += [peer.busy_share, mine.busy_share]
+            found |= _throughput_ratios(mine, peer, f"rate {mine.mix}")
+            if backlog.mix is SMALL:
+                found |= _framing_ratios(registered, mine, directory)
         if few or machine.was_quiet(busy):
             found |= _latency_ratios(bootstrap, directory, share)
         else:
-            found = {name: value for name, value in found.items() if not name.startswith("rate")}
+            found = {name: value for name, value in found.items() if "rate" not in name.split()}
         ratios = ", ".join(f"{name} {value:.2f}" for name, value in found.items())
         print(f"{ratios}; other load {statistics.mean(busy):.0%}", flush=True)
         yield found
 
 
-def _throughput_ratios(backlog: Backlog, directory: Path, busy: list[float]) -> Ratios:
-    peer, mine = (measure(backlog, who, directory) for who in (pass_through(), ours(1)))
-    busy += [peer.busy_share, mine.busy_share]
-    found = {f"rate {backlog.mix.name}": mine.events_per_s / peer.events_per_s}
+def _framing_ratios(registered: Backlog, default: Run, directory: Path) -> Ratios:
+    """Events with Confluent's framing beside the same events with the default framing."""
+    with registry.serving() as url:
+        return _throughput_ratios(measure(registered, with_registry(ours(1), url), directory), default, "framing rate")
+
+
+def _throughput_ratios(mine: Run, peer: Run, rate_name: str) -> Ratios:
+    found = {rate_name: mine.events_per_s / peer.events_per_s}
     if mine.cpu_us_per_event and peer.cpu_us_per_event:
-        found[f"cpu {backlog.mix.name}"] = mine.cpu_us_per_event / peer.cpu_us_per_event
+        found[f"cpu {mine.mix}"] = mine.cpu_us_per_event / peer.cpu_us_per_event
     return found
 
 

@@ -2,7 +2,7 @@
 
 import sys
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -16,6 +16,7 @@ _OWN_JAVA_OPTIONS = {"JDK_JAVA_OPTIONS": ""}
 _HEAP = ("-Xms4g", "-Xmx4g")
 
 RELEASED = f"release {earlier_release.RELEASE}"
+WITH_REGISTRY = "registry framing: "
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,12 @@ def released(workers: int) -> Contestant:
     """The processor of the last release, compiled."""
     package = {"PYTHONPATH": str(earlier_release.compiled_package())}
     return replace(ours(workers), name=RELEASED, environment=package)
+
+
+def with_registry(who: Contestant, url: str) -> Contestant:
+    """The same program for events with Confluent's framing. Both programs read this variable."""
+    environment = {**who.environment, "EPOCHFENCE_SCHEMA_REGISTRY_URL": url}
+    return replace(who, name=f"{WITH_REGISTRY}{who.name}", environment=environment)
 
 
 def pass_through() -> Contestant:
@@ -76,7 +83,12 @@ def profiled(file: Path) -> Contestant:
 
 
 def kafka_streams(
-    threads: int, commit_interval_ms: int = 1_000, *, cache: bool = False, collector: str = "Parallel"
+    threads: int,
+    commit_interval_ms: int = 1_000,
+    *,
+    cache: bool = False,
+    collector: str = "Parallel",
+    overrides: Mapping[str, object] | None = None,
 ) -> Contestant:
     """The same fold as a processor of Kafka Streams, exactly_once_v2. Each start is an application of its own."""
 
@@ -91,6 +103,7 @@ def kafka_streams(
             # A thread that waits for records does not commit. So it must not wait longer than the interval.
             "poll.ms": min(100, max(1, commit_interval_ms)),
             **({} if cache else {"statestore.cache.max.bytes": 0}),
+            **(overrides or {}),
         }
         told = [f"{name}={value}" for name, value in settings.items()]
         return java_program.command([*_HEAP, f"-XX:+Use{collector}GC"], stage.prefix, str(stage.partitions), *told)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from bench.harness.processes import ROOT
 
-RELEASE = "0.5.0"
-COMMIT = "5ed45c3"
+RELEASE = "0.6.0"
+COMMIT = "d7918b0"
 
 
 def unpack(commit: str, folder: Path, *paths: str) -> Path:

@@ -1,7 +1,6 @@
 """A table of any size without the hours in which it would have come about: written as the processor writes it."""
 
-import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from confluent_kafka import Producer
 
@@ -11,7 +10,6 @@ from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.options import OUTPUT_MESSAGE_MAX_BYTES, sender_config
 from epochfence.log.kafka.topic_facts import read_topic_facts
 from epochfence.log.running_hash import START
-from epochfence.log.topics import topic_name
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, InputPosition, about_no_record
 from epochfence.protocol.events import Input, Result, ToolCall
@@ -19,6 +17,7 @@ from epochfence.protocol.fold import fold
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Orphans, Outcome, Policy, Reason
 from epochfence.settings import load_settings
+from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import CHECKPOINT_KEY, DecisionEncoder, encode_checkpoint, encode_record
 from epochfence.wire.routing import partition_of
 
@@ -27,10 +26,23 @@ _RULES_VERSION = 3
 """The last release must start on the table too."""
 _MAX_BODY_BYTES = Parameters().max_body_bytes
 
+Row = tuple[bytes, bytes]
+
 
 def write(stage: Stage, calls: int, *, closed: bool, body_bytes: int) -> None:
-    """Write a table of `calls` calls, and of each partition the one decision whose checkpoint says that it is whole."""
-    now_ms = time.time_ns() // 1_000_000
+    """Write a table of `calls` calls that a processor can start on."""
+    write_rows(stage, "epoch-table", rows(calls, closed=closed, body_bytes=body_bytes))
+    seal(stage)
+
+
+def rows(calls: int, *, closed: bool, body_bytes: int) -> Iterator[Row]:
+    """The keys and values of so many calls."""
+    for record in _records(calls, wall_clock_ms(), closed, body_bytes):
+        yield record.call_id.encode(), encode_record(record)
+
+
+def write_rows(stage: Stage, topic: str, table: Iterable[Row]) -> None:
+    """Send the rows to the stage's topic with this name."""
     producer = Producer(
         {
             **sender_config(stage.settings, stage.bootstrap),
@@ -41,19 +53,24 @@ def write(stage: Stage, calls: int, *, closed: bool, body_bytes: int) -> None:
             "message.max.bytes": OUTPUT_MESSAGE_MAX_BYTES,
         }
     )
-    table = topic_name(stage.prefix, "epoch-table")
-    for number, record in enumerate(_records(calls, now_ms, closed, body_bytes)):
-        key = record.call_id.encode()
-        producer.produce(table, encode_record(record), key, partition_of(key, stage.partitions))
+    for number, (key, value) in enumerate(table):
+        producer.produce(stage.prefix + topic, value, key, partition_of(key, stage.partitions))
         if number % _FLUSH_EVERY == 0:
             producer.flush()
+    producer.flush()
+
+
+def seal(stage: Stage) -> None:
+    """Write to each partition the one decision whose checkpoint says that its table is whole."""
+    now_ms = wall_clock_ms()
+    producer = Producer(sender_config(stage.settings, stage.bootstrap))
     facts = read_topic_facts(load_settings(topic_prefix=stage.prefix), stage.bootstrap)
     encoder = DecisionEncoder(_RULES_VERSION)
     for partition in range(stage.partitions):
         checkpoint = _checkpoint(facts, now_ms)
         at = Input(facts.input_topics[0], partition, 0, now_ms, "")
         body = encoder.body(about_no_record(None, "", at, 1, Reason.UNDECODABLE, False, _RULES_VERSION))
-        producer.produce(table, encode_checkpoint(checkpoint), CHECKPOINT_KEY, partition)
+        producer.produce(facts.table_topic, encode_checkpoint(checkpoint), CHECKPOINT_KEY, partition)
         producer.produce(facts.decisions_topic, encoder.value(body, encoder.tail(now_ms, checkpoint)), b"", partition)
     producer.flush()
 

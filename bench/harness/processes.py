@@ -36,6 +36,11 @@ class Running:
         """How often it has said `ready`."""
         return self.said.read_bytes().count(b"ready")
 
+    def partitions(self) -> set[int]:
+        """Those that its last `ready` has named."""
+        named = self.said.read_text("utf-8").rpartition("partitions=")[2].partition("\n")[0]
+        return {int(number) for number in named.split(",") if number}
+
     def cpu_s(self) -> float | None:
         """Seconds of CPU, user and system, that it and its children have taken so far; None where there is no /proc."""
         return cpu_s_of(self.pids) if self.pids else None

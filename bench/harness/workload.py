@@ -5,6 +5,7 @@ their compensation told twice. So 2.9 events a call, of which 0.24 are rejection
 project's own schemas and lies in the partition of its key.
 
 FENCED has the events of `@fenced` instead, with their labels and their requests to ledgers: `fenced_story`.
+REGISTERED has the events of SMALL in Confluent's framing.
 
 An answer follows `LAG_CALLS` calls after what it answers. Whoever sends must not let records of different topics
 overtake each other by more: then the merge order gives each record the same verdict in every run.
@@ -18,6 +19,7 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
+from bench.harness.registry import encode_with_id
 from epochfence.protocol import ledgers
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy, Reason, Verdict
@@ -52,12 +54,14 @@ class Mix:
     name: str
     body_bytes: int
     is_fenced: bool = False
+    encode: Callable[[Event], bytes] = encode_event
 
 
 SMALL = Mix("small", 64)
 LARGE = Mix("2 KB", 2_048)
 HUGE = Mix("16 KB", 16_384)
 FENCED = Mix("fenced calls", 64, is_fenced=True)
+REGISTERED = Mix("registry framing", 64, encode=encode_with_id)
 
 
 class Sent(NamedTuple):
@@ -99,14 +103,14 @@ def _in_order(mix: Mix, partitions: int, start_ms: int, lag_calls: int) -> Itera
             requests, call_id = [], f"{chance.getrandbits(128):032x}"
             story_of = partial(_story, call_id, body, start_ms, chance.random())
         for request in requests:
-            sent = _sent(number, request, _ABOUT_LEDGER, partition_of(request.call_id.encode(), partitions))
+            sent = _sent(mix, number, request, _ABOUT_LEDGER, partition_of(request.call_id.encode(), partitions))
             opened[sent.partition] += 1
             yield sent
         partition = partition_of(call_id.encode(), partitions)
         story = story_of(opened[partition])
         opened[partition] += 1
         for step, (event, expected) in enumerate(story):
-            sent = _sent(number + step * lag_calls, event, expected, partition)
+            sent = _sent(mix, number + step * lag_calls, event, expected, partition)
             if step == 0:
                 yield sent
             else:
@@ -115,8 +119,8 @@ def _in_order(mix: Mix, partitions: int, start_ms: int, lag_calls: int) -> Itera
         number += 1
 
 
-def _sent(when: int, event: Event, expected: Expected, partition: int) -> Sent:
-    return Sent(when, _INPUT[type(event)], partition, event.call_id.encode(), encode_event(event), expected)
+def _sent(mix: Mix, when: int, event: Event, expected: Expected, partition: int) -> Sent:
+    return Sent(when, _INPUT[type(event)], partition, event.call_id.encode(), mix.encode(event), expected)
 
 
 def _story(call_id: str, body: bytes, now_ms: int, chance: float, incarnation: int) -> Story:

@@ -3,7 +3,7 @@
 The tasks get their records in the batches of a worker, in transactions of its largest size, and write to nowhere. Run
 it with the compiled package, also under `perf record`.
 
-    python -m bench.processor.profile_paths [--mix small|large|fenced] [--events 200000]
+    python -m bench.processor.profile_paths [--mix small|large|fenced|registered] [--events 200000]
 """
 
 import argparse
@@ -13,18 +13,19 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from bench.harness.registry import RegistryLookup
 from bench.harness.report import positive, table
-from bench.harness.workload import FENCED, LARGE, PARTITIONS, SMALL, START_MS, Sent, records
+from bench.harness.workload import FENCED, LARGE, PARTITIONS, REGISTERED, SMALL, START_MS, Sent, records
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
 from epochfence.system.gc_tuning import spare_the_collector
-from epochfence.wire.codec import NoLookup, event_decoders
+from epochfence.wire.codec import event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
-MIXES = {"small": SMALL, "large": LARGE, "fenced": FENCED}
+MIXES = {"small": SMALL, "large": LARGE, "fenced": FENCED, "registered": REGISTERED}
 PARAMETERS = Parameters()
 _BATCH = 1_000
 _BATCHES_IN_A_TRANSACTION = 10
@@ -75,10 +76,11 @@ def by_partition(sent: Iterator[Sent]) -> list[list[Fetched]]:
 def profile(parts: list[list[Fetched]], *, fused: bool) -> Profile:
     """Decide all records."""
     sink, fell_back = Nowhere(), 0
+    decoders = event_decoders(RegistryLookup())
     began_s = time.thread_time()
     for number, part in enumerate(parts):
         state = TaskState(Partition(PARAMETERS), RunningChain(), [0] * len(INPUT_TOPICS))
-        task = PartitionTask(number, _FACTS, PARAMETERS, event_decoders(NoLookup()), state, fused=fused)
+        task = PartitionTask(number, _FACTS, PARAMETERS, decoders, state, fused=fused)
         for batch, first in enumerate(range(0, len(part), _BATCH), 1):
             for record in part[first : first + _BATCH]:
                 task.merge.offer(*record)

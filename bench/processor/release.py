@@ -69,7 +69,7 @@ def section(rounds: int, few: bool) -> str:
     who = contestants()
     events, calls = (_EVENTS // 25, _CALLS // 25) if few else (_EVENTS, _CALLS)
     with broker() as (bootstrap, directory):
-        runs = bench(who, {FENCED: events}, rounds, bootstrap, directory)
+        runs = bench([(one, FENCED) for one in who], events, rounds, bootstrap, directory)
         seconds, sizes = starts(who, calls, rounds, bootstrap, directory)
         busy = [*(run.busy_share for run in runs), machine.busy_share()]
     rows = [row("fenced calls, CPU µs/event", _of_runs(runs, "cpu_us_per_event"))]

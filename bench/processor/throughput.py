@@ -15,14 +15,24 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from bench.harness import machine
+from bench.harness import machine, registry
 from bench.harness.backlog import Backlog, fill
-from bench.harness.contestants import Contestant, kafka_streams, ours, pass_through, profiled, released
+from bench.harness.contestants import (
+    RELEASED,
+    WITH_REGISTRY,
+    Contestant,
+    kafka_streams,
+    ours,
+    pass_through,
+    profiled,
+    released,
+    with_registry,
+)
 from bench.harness.processes import running
 from bench.harness.report import Cell, cell, count, figure, positive, table
 from bench.harness.stage import broker, new_stage
 from bench.harness.watching import second_half, wait_until_decided
-from bench.harness.workload import FENCED, HUGE, LARGE, SMALL, Mix
+from bench.harness.workload import FENCED, HUGE, LARGE, REGISTERED, SMALL, Mix
 from bench.processor import agreement
 
 MIXES = {"small": SMALL, "large": LARGE, "huge": HUGE, "fenced": FENCED}
@@ -30,6 +40,7 @@ EVENTS = {SMALL: 2_000_000, LARGE: 800_000, HUGE: 40_000, FENCED: 500_000}
 """The JVM is warm after half of these. With HUGE it would need 13 GB of inputs, so Kafka Streams does not take part.
 It knows no ledgers, so it does not take part with FENCED either."""
 
+Entry = tuple[Contestant, Mix]
 Rounds = dict[str, list[float]]
 """By the name of a contestant: its figure in each round. It is empty if there is no such figure."""
 
@@ -61,15 +72,14 @@ def measure(backlog: Backlog, who: Contestant, directory: Path) -> Run:
     return Run(who.name, backlog.mix.name, backlog.events, counted / (last.at_s - first.at_s), cpu_us, busy)
 
 
-def bench(who: list[Contestant], mixes: dict[Mix, int], rounds: int, bootstrap: str, directory: Path) -> list[Run]:
-    """All runs: the contestants one after the other, round by round, on each mix (which has so many events)."""
+def bench(entries: list[Entry], events: int, rounds: int, bootstrap: str, directory: Path) -> list[Run]:
+    """All runs: the contestants one after the other, round by round, each on so many events of its mix."""
+    mixes = dict.fromkeys(mix for _, mix in entries)
+    backlogs = {mix: fill(new_stage("bench", bootstrap), mix, events) for mix in mixes}
     runs = []
-    for mix, events in mixes.items():
-        backlog = fill(new_stage("bench", bootstrap), mix, events)
-        for _ in range(rounds):
-            for contestant in who:
-                runs.append(measure(backlog, contestant, directory))
-                print(describe(runs[-1]), flush=True)
+    for who, mix in entries * rounds:
+        runs.append(measure(backlogs[mix], who, directory))
+        print(describe(runs[-1]), flush=True)
     return runs
 
 
@@ -79,13 +89,20 @@ def describe(run: Run) -> str:
     return f"{run.mix}, {run.who}: {run.events_per_s:,.0f}/s{cpu}, other load {run.busy_share:.0%}"
 
 
-def contestants(mix: Mix) -> list[Contestant]:
+def page_entries(mix: Mix, registry_url: str) -> list[Entry]:
     """Those of the page, in the order of a round. Each program has a worker or a thread for each of two cores."""
     if mix is SMALL:
-        return [pass_through(), released(2), ours(2), kafka_streams(2)]
+        return [
+            (pass_through(), SMALL),
+            (released(2), SMALL),
+            (ours(2), SMALL),
+            (with_registry(ours(2), registry_url), REGISTERED),
+            (kafka_streams(2), SMALL),
+            (with_registry(kafka_streams(2), registry_url), REGISTERED),
+        ]
     if mix is LARGE:
-        return [ours(2), kafka_streams(2)]
-    return [pass_through(), ours(2)]
+        return [(ours(2), mix), (kafka_streams(2), mix)]
+    return [(pass_through(), mix), (ours(2), mix)]
 
 
 def all_contestants(mix: Mix) -> list[Contestant]:
@@ -102,10 +119,10 @@ def other_settings() -> list[Contestant]:
 
 def section(mix: Mix, rounds: int, few: bool) -> str:
     """For the page. First the decisions of the two programs are compared field by field."""
-    with broker() as (bootstrap, directory):
+    with broker() as (bootstrap, directory), registry.serving() as url:
         if mix is not HUGE:
             agreement.demand(new_stage("agreement", bootstrap), mix, agreement.EVENTS, directory)
-        runs = bench(contestants(mix), {mix: EVENTS[mix] // (50 if few else 1)}, rounds, bootstrap, directory)
+        runs = bench(page_entries(mix, url), EVENTS[mix] // (50 if few else 1), rounds, bootstrap, directory)
     return render(runs)
 
 
@@ -128,14 +145,18 @@ def render(runs: list[Run]) -> str:
         said.append(f"epochfence has {cell(ratio)} times the warm rate of Kafka Streams.")
     if ratio := _ratio_of_best(cpus, min, "Kafka Streams"):
         said.append(f"Its CPU time is {cell(ratio)} times that of Kafka Streams.")
+    if ratio := _ratio_of_best(rates, max, RELEASED):
+        said.append(f"It has {cell(ratio)} of the rate of {RELEASED}.")
+    if ratio := _ratio_of_best(rates, max, "epochfence", f"{WITH_REGISTRY}epochfence"):
+        said.append(f"With registry framing it has {cell(ratio)} of its rate with the default framing.")
     said.append(machine.conditions(busy))
     return f"{table(['program', 'warm events/s', 'CPU µs/event'], rows)}\n{' '.join(said)}"
 
 
-def _ratio_of_best(figures: Rounds, best: Callable[..., list[float]], peer: str) -> Cell:
+def _ratio_of_best(figures: Rounds, best: Callable[..., list[float]], peer: str, subject: str = "epochfence") -> Cell:
     """Compares the best rows round by round. None if a row has no figure, because that row could be the best."""
     bests = []
-    for program in ("epochfence", peer):
+    for program in (subject, peer):
         own = [rounds for name, rounds in figures.items() if name.startswith(program)]
         if not own or not all(own):
             return None
@@ -175,7 +196,7 @@ def main() -> None:
         if given.parts:
             print(parts(mix, events, bootstrap, directory))
         else:
-            print(render(bench(who, {mix: events}, given.rounds, bootstrap, directory)))
+            print(render(bench([(one, mix) for one in who], events, given.rounds, bootstrap, directory)))
 
 
 if __name__ == "__main__":

@@ -113,7 +113,7 @@ def test_printed_topics_are_enough_and_calls_stay_quick_after_a_silent_drop_and_
     ):
         processor.wait_ready()
         assert planner.call("book", timeout_ms=60_000).payload == b"booked"
-        proxy.forgets_after_s = 6  # twice the pause between two heartbeats
+        proxy.forgets_after_s = 6  # longer than the pause between two heartbeats
         time.sleep(8)  # the firewall and the tokens know only time
         began = time.monotonic()
         assert planner.call("book", timeout_ms=60_000).payload == b"booked"

@@ -16,14 +16,15 @@ import pytest
 from bench import check
 from bench.__main__ import SECTIONS, Section, main
 from bench.calls.release_comparison import Row, Timed
-from bench.harness import report
+from bench.harness import probe, report
 from bench.harness.backlog import Expectations, first_fault, noted
 from bench.harness.watching import Look, second_half
-from bench.harness.workload import FENCED, PARTITIONS, SMALL, Mix, fenced_story, records
-from bench.processor import latency, release, scale, throughput
+from bench.harness.workload import FENCED, PARTITIONS, REGISTERED, SMALL, Mix, fenced_story, records
+from bench.processor import latency, rebalance, release, scale, throughput
 from bench.processor.profile_paths import PARAMETERS, by_partition, profile
 from epochfence import Fence, fenced
 from epochfence.log.file.database import LogFile
+from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input, ToolCall
 from epochfence.protocol.ledgers import LedgerVerdict, is_request, ledger_answer
@@ -32,6 +33,7 @@ from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.wire.codec import DecisionEncoder, NoLookup, event_decoders
 from epochfence.wire.routing import partition_of
 from epochfence.wire.schemas import INPUT_TOPICS
+from tests.support.logs.builders import call
 
 LAG_CALLS = 200
 
@@ -89,6 +91,35 @@ def test_the_profile_decides_every_record_and_none_falls_back(mix: Mix) -> None:
     parts = by_partition(records(mix, 2_000, lag_calls=50))
     assert profile(parts, fused=True)[1:] == (2_000, 0)
     assert profile(parts, fused=False)[1:] == (2_000, 2_000)
+
+
+def test_with_registry_framing_only_the_first_event_of_each_input_falls_back() -> None:
+    parts = by_partition(records(REGISTERED, 2_000, lag_calls=50))
+    assert profile(parts, fused=True)[1:] == (2_000, len(INPUT_TOPICS))
+
+
+def test_a_failover_with_a_lost_table_or_a_lost_or_repeated_answer_does_not_count() -> None:
+    def answers(events: list[Event]) -> list[Decision]:
+        partition = Partition(PARAMETERS)
+        return [
+            partition.decide(event, b"7", "7", True, Input("", 0, max(0, offset), 0, ""))
+            for offset, event in enumerate(events, 3 - len(events))
+        ][-3:]
+
+    questions: list[Event] = [question_event("probe", "7", "bench", 0)] * 3
+    good = answers([call(), *questions])
+    assert probe.first_fault(good, 3) is None
+    assert "not in the table" in probe.first_fault(answers(questions), 3)
+    assert "no answer" in probe.first_fault(good, 4)
+    assert "twice" in probe.first_fault([*good[:2], good[1]], 3)
+    assert "was lost" in probe.first_fault([*good[:2], replace(good[2], call_seq=good[1].call_seq)], 3)
+
+
+def test_a_join_of_kafka_streams_has_no_figure() -> None:
+    stalls = {"SIGTERM": [1.0], "`kill -9`": [11.0], "join": [2.0], "kept partitions": [0.5]}
+    text = rebalance.render({"epochfence": stalls, "Kafka Streams, no standby": stalls})
+    assert "| epochfence | 1.0 | 11 | 2.0 | 0.50 |" in text
+    assert "| Kafka Streams, no standby | 1.0 | 11 | – | 0.50 |" in text
 
 
 def test_the_fenced_calls_are_decided_as_they_tell_and_no_request_is_refused() -> None:
@@ -194,6 +225,22 @@ def test_the_ratio_is_between_the_best_counts_of_both_programs() -> None:
     text = throughput.render(ours + runs("Kafka Streams, 1 thread", 45_000) + runs("Kafka Streams, 2 threads", 9_000))
     assert "| epochfence, 2 workers | 90,000 | 11 |" in text
     assert "2.0 times the warm rate" in text
+
+
+def test_registry_framing_is_compared_with_the_default_framing_and_is_not_the_best_row() -> None:
+    ours = runs("epochfence, 2 workers", 100_000) + runs("registry framing: epochfence, 2 workers", 110_000)
+    text = throughput.render(ours + runs("Kafka Streams, 2 threads", 50_000))
+    assert "With registry framing it has 1.1 of its rate" in text
+    assert "2.0 times the warm rate" in text
+
+
+def test_the_guard_demands_nine_tenths_of_the_default_framings_rate() -> None:
+    expected = json.loads(check.EXPECTED.read_text())
+    assert check.worse(expected, {"framing rate": 0.91}) == {}
+    assert check.worse(expected, {"framing rate": 0.89, "cpu registry framing": 1.3}).keys() == {
+        "framing rate",
+        "cpu registry framing",
+    }
 
 
 def test_the_share_of_the_pass_through_needs_no_other_peer() -> None:

@@ -24,12 +24,13 @@ final class Event {
 
     /** The event of a topic's value; null where the bytes do not decode. `kind` is what the topic holds. */
     static Event decode(int kind, byte[] value) {
-        Words.Form form = formOf(kind, value);
+        boolean registered = Registry.isFramed(value);
+        Words.Form form = formOf(kind, registered ? Registry.headerFor(value) : value);
         if (form == null) {
             return null;
         }
         try {
-            Wire.Reader in = new Wire.Reader(value, Words.HEADER_BYTES);
+            Wire.Reader in = new Wire.Reader(value, registered ? Registry.HEADER_BYTES : Words.HEADER_BYTES);
             Event event = new Event();
             event.kind = kind;
             event.eventId = in.bytes();

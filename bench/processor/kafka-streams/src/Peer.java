@@ -4,7 +4,10 @@ import java.util.Arrays;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Properties;
+import java.util.Set;
+import java.util.concurrent.ConcurrentSkipListSet;
 import java.util.concurrent.CountDownLatch;
+import java.util.stream.Collectors;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 import org.apache.kafka.common.serialization.Serdes;
@@ -31,6 +34,8 @@ public final class Peer {
     private static final String STORE = "epoch-table";
     private static final String[] INPUTS = {"tool-calls", "timeouts", "results", "compensations"};
     private static final int[] KINDS = {Words.TOOL_CALL, Words.TIMEOUT, Words.RESULT, Words.COMPENSATION};
+    /** The partitions of the active tasks. */
+    private static final Set<Integer> OWNED = new ConcurrentSkipListSet<>();
 
     private Peer() {}
 
@@ -52,6 +57,12 @@ public final class Peer {
         public void init(ProcessorContext<byte[], byte[]> context) {
             this.context = context;
             table = context.getStateStore(STORE);
+            OWNED.add(context.taskId().partition());
+        }
+
+        @Override
+        public void close() {
+            OWNED.remove(context.taskId().partition());
         }
 
         @Override
@@ -85,7 +96,8 @@ public final class Peer {
         CountDownLatch over = new CountDownLatch(1);
         streams.setStateListener((now, before) -> {
             if (now == KafkaStreams.State.RUNNING) {
-                System.out.println("ready");
+                System.out.println(
+                        "ready partitions=" + OWNED.stream().map(String::valueOf).collect(Collectors.joining(",")));
             } else if (now == KafkaStreams.State.ERROR) {
                 over.countDown();
             }

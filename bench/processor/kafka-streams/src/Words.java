@@ -119,7 +119,7 @@ final class Words {
     }
 
     /** C3 01 and the CRC-64-AVRO of the Parsing Canonical Form, least byte first. */
-    private static byte[] header(Schema schema) {
+    static byte[] header(Schema schema) {
         try {
             byte[] fingerprint = SchemaNormalization.parsingFingerprint("CRC-64-AVRO", schema);
             byte[] header = new byte[HEADER_BYTES];
