@@ -39,6 +39,7 @@ SECTIONS = {
     "turn": Section(turn_latency.section, 4, uses_warm_broker=True),
     "catch-up": Section(catch_up.section, 3, uses_warm_broker=True),
     "small": Section(partial(throughput.section, SMALL), 5),
+    "framing": Section(throughput.framing_section, 3),
     "start": Section(start.section, 11),
     "call": Section(release_comparison.section, 3),
     "rollback": Section(rollback.section, 3),
@@ -60,9 +61,9 @@ SECTIONS = {
 def prepare(sections: list[str]) -> None:
     """Build what the sections would build at their first run, into build/."""
     stage.broker_jars()
-    if {"small", "large", "latency", "rebalance"} & set(sections):
+    if {"small", "framing", "large", "latency", "rebalance"} & set(sections):
         java_program.command([])
-    if {"latency", "small", "release", "start", "call", "rollback", "mcp", "rebalance"} & set(sections):
+    if {"latency", "small", "framing", "release", "start", "call", "rollback", "mcp", "rebalance"} & set(sections):
         earlier_release.compiled_package()
     if "durable" in sections:
         compare.python_of_peers()

@@ -62,7 +62,7 @@ def was_quiet(busy_shares: Sequence[float]) -> bool:
 
 def conditions(busy_shares: Sequence[float], *versions: str, if_busy: str = "so rates and times are left out") -> str:
     """The sentence that stands under a table."""
-    facts = [__version__, hot_path(), f"{os.cpu_count()} cores", *versions]
+    facts = [__version__, hot_path(), f"{os.cpu_count()} cores ({_processor()})", *versions]
     facts.append(f"other load {statistics.mean(busy_shares):.0%}")
     if not was_quiet(busy_shares):
         facts.append(if_busy)

@@ -89,20 +89,13 @@ def describe(run: Run) -> str:
     return f"{run.mix}, {run.who}: {run.events_per_s:,.0f}/s{cpu}, other load {run.busy_share:.0%}"
 
 
-def page_entries(mix: Mix, registry_url: str) -> list[Entry]:
+def contestants(mix: Mix) -> list[Contestant]:
     """Those of the page, in the order of a round. Each program has a worker or a thread for each of two cores."""
     if mix is SMALL:
-        return [
-            (pass_through(), SMALL),
-            (released(2), SMALL),
-            (ours(2), SMALL),
-            (with_registry(ours(2), registry_url), REGISTERED),
-            (kafka_streams(2), SMALL),
-            (with_registry(kafka_streams(2), registry_url), REGISTERED),
-        ]
+        return [pass_through(), released(2), ours(2), kafka_streams(2)]
     if mix is LARGE:
-        return [(ours(2), mix), (kafka_streams(2), mix)]
-    return [(pass_through(), mix), (ours(2), mix)]
+        return [ours(2), kafka_streams(2)]
+    return [pass_through(), ours(2)]
 
 
 def all_contestants(mix: Mix) -> list[Contestant]:
@@ -119,10 +112,21 @@ def other_settings() -> list[Contestant]:
 
 def section(mix: Mix, rounds: int, few: bool) -> str:
     """For the page. First the decisions of the two programs are compared field by field."""
-    with broker() as (bootstrap, directory), registry.serving() as url:
+    with broker() as (bootstrap, directory):
         if mix is not HUGE:
             agreement.demand(new_stage("agreement", bootstrap), mix, agreement.EVENTS, directory)
-        runs = bench(page_entries(mix, url), EVENTS[mix] // (50 if few else 1), rounds, bootstrap, directory)
+        entries = [(who, mix) for who in contestants(mix)]
+        runs = bench(entries, EVENTS[mix] // (50 if few else 1), rounds, bootstrap, directory)
+    return render(runs)
+
+
+def framing_section(rounds: int, few: bool) -> str:
+    """For the page: the small events in the default framing and in Confluent's."""
+    with broker() as (bootstrap, directory), registry.serving() as url:
+        entries = [(released(2), SMALL)]
+        for who in (ours(2), kafka_streams(2)):
+            entries += [(who, SMALL), (with_registry(who, url), REGISTERED)]
+        runs = bench(entries, EVENTS[SMALL] // (50 if few else 1), rounds, bootstrap, directory)
     return render(runs)
 
 
