@@ -326,8 +326,9 @@ class _HistoryAnswers:
 
 
 def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
-    said = "\n".join(history.said) if missed.calls or missed.news else ""
-    used_ids = set(history.tool_call_ids)
+    has_news = bool(missed.calls or missed.news)  # otherwise no older message is read
+    said = "\n".join(history.said) if has_news else ""
+    used_ids = set(history.tool_call_ids) if has_news else set()
     unanswered = list(history.unanswered)
     found = Restored(missed.bookmark, can_recall=RECALL in (history.tools or ()))
     sentences: list[tuple[str | None, str]] = []

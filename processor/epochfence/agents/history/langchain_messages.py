@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 from itertools import islice, takewhile
+from operator import is_
 from typing import Any, TypeAlias
 from uuid import uuid4
 from weakref import WeakKeyDictionary, WeakSet
@@ -28,6 +29,7 @@ from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.compat.agents.text_turns import text_turn_of
 from epochfence.errors import extra
 from epochfence.system.bounded_dict import BoundedDict
+from epochfence.system.lazy_list import LazyList
 
 with extra("langchain"):
     from langchain_core.messages import (
@@ -86,20 +88,25 @@ class ModelNodeRun:
         """The restored messages that the provider has refused."""
         self._run = _present_run()
         begins_run = self._run not in _RUNS_THAT_HAVE_ASKED
+        bookmark = _bookmark_in(state)
         if begins_run and TurnIds.of_run(config.get("configurable"), None):
-            state = self._stored  # an edit may have removed messages that the state's own bookmark has seen
-        history = history_of(state, config, tools, self._settled)
+            bookmark = None  # an edit may have removed messages that the state's own bookmark has seen
+        history = _history_of(self._stored, bookmark, config, tools, self._settled)
         if not begins_run:  # a user's decision always resumes the graph
             history = replace(history, bypassed=())
         self.history = replace(history, begins_run=begins_run and not self._at_open_end(MessageKind.RESTORED))
         self.found = Restored()
+        self._lacks_nothing = False
+        """Whether the model can read the stored messages as they are."""
 
     def accept(self, found: Restored) -> None:
         """Take the additions. The calls of earlier turns that a carrier has just brought still need their notes."""
-        said = "\n".join(self.history.said)
         notes = _notes_of(self._at_open_end(MessageKind.EARLIER))
+        said = "\n".join(self.history.said) if notes else ""
         linking = _notes_of(self._at_open_end(MessageKind.RESTORED), only_closed=True)
         self.found = found.with_lines([*(note for note in notes if note not in said), *linking])
+        unsettled = self._stored[self._settled :]
+        self._lacks_nothing = _are_same(self._arranged(unsettled), unsettled)
 
     def _at_open_end(self, *kinds: MessageKind) -> list[BaseMessage]:
         open_end = history_rules.open_end(_translated(self._stored[self._settled :]))
@@ -132,14 +139,20 @@ class ModelNodeRun:
 
     def completed(self, messages: Sequence[Any]) -> list[Any]:
         """Step 3: the messages for the model. `messages` are the stored ones, or a middleware's choice of them."""
+        if self._lacks_nothing and _are_same(messages, self._stored):
+            return list(messages)
         messages = _converted(messages)
         is_as_stored = messages[: self._settled + 1] == self._stored[: self._settled + 1]
         settled = self._settled if is_as_stored else 0
-        translated = _translated(messages[settled:])
+        return [*messages[:settled], *self._arranged(messages[settled:])]
+
+    def _arranged(self, unsettled: Sequence[BaseMessage]) -> list[Any]:
+        """The newest messages with their additions, as the model reads them."""
+        translated = _translated(unsettled)
         kept = [message for message in translated if not _is_among(message.item, self._refused)]
         bridge = Message(MessageKind.BRIDGE, unstreamed(AIMessage(history_rules.BRIDGE), self._config))
         arranged = history_rules.arranged([*kept, *self._additions(kept)], bridge, self._text_message)
-        return [*messages[:settled], *map(_item_of, arranged)]
+        return list(map(_item_of, arranged))
 
     def give_up_restored_calls(self) -> bool:
         """Tell the restored calls by a note, after a provider has refused them. False if there are none."""
@@ -147,6 +160,7 @@ class ModelNodeRun:
         if self._refused or not self._can_be_edited or not (restored or self.found.calls):
             return False
         self._refused = restored
+        self._lacks_nothing = False
         self.found = self.found.as_note().with_lines(_notes_of(restored))
         return True
 
@@ -157,11 +171,16 @@ class ModelNodeRun:
             _RUNS_THAT_HAVE_ASKED.add(self._run)
         if not self._can_be_edited:
             return [message.item for message in self._additions(_translated(self._stored))]
-        whole = self.completed(self._stored)
+        if self._lacks_nothing:
+            return []
         old = self._stored[self._settled :]
-        new = whole[self._settled :]
+        new = self._arranged(old)
         if [message.id for message in old] != [message.id for message in new[: len(old)]]:
-            return [unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config), *whole]
+            return [
+                unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config),
+                *self._stored[: self._settled],
+                *new,
+            ]
         changed = [after for before, after in zip(old, new, strict=False) if after is not before]
         return [*changed, *new[len(old) :]]
 
@@ -250,6 +269,11 @@ def _answer(name: str, tool_call_id: str, text: str, *, is_error: bool) -> ToolM
     return ToolMessage(text, name=name, tool_call_id=tool_call_id, status=status, response_metadata={ANSWERED: True})
 
 
+def _are_same(messages: Sequence[Any], others: Sequence[Any]) -> bool:
+    """Whether both have the same objects in the same order."""
+    return len(messages) == len(others) and all(map(is_, messages, others))
+
+
 def _is_among(message: BaseMessage, others: Sequence[BaseMessage]) -> bool:
     return any(message.id == other.id for other in others)
 
@@ -300,14 +324,17 @@ def _number_settled(messages: Sequence[Any]) -> int:
     marked = (at for at in reversed(range(len(messages))) if messages[at].response_metadata.get(BOOKMARK))
     settled = next(marked, 0)
     waiting: list[str] = []
-    for message in messages[:settled]:
-        kind = message.type
-        if kind == "tool" and message.tool_call_id in waiting:
-            waiting.remove(message.tool_call_id)
-        elif waiting or not message.id or kind not in ("ai", "human", "system"):
+    for fields in map(vars, islice(messages, settled)):  # an attribute of a pydantic model takes longer to read
+        kind = fields["type"]
+        if kind == "tool" and fields["tool_call_id"] in waiting:
+            waiting.remove(fields["tool_call_id"])
+        elif waiting or not fields["id"] or kind not in ("ai", "human", "system"):
             return 0
-        elif kind == "ai" and (message.tool_calls or message.invalid_tool_calls):
-            waiting = [call["id"] for call in message.tool_calls + message.invalid_tool_calls]
+        elif kind == "ai":
+            for call in fields["tool_calls"]:
+                waiting.append(call["id"])
+            for call in fields["invalid_tool_calls"]:
+                waiting.append(call["id"])
     return 0 if waiting else settled
 
 
@@ -386,13 +413,20 @@ def _item_of(message: Translated) -> Any:
 # ---- the history ----------------------------------------------------------------------------------------------------
 
 
-def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None = None, settled: int = 0) -> History:
+def history_of(state: Any, config: RunnableConfig) -> History:
     """The bookmark is in the state, and on the model's message. A subgraph or a client may keep only the messages."""
-    stored = _converted(messages_of(state))
-    bookmark = state.get(BOOKMARK) if isinstance(state, Mapping) else None
+    return _history_of(_converted(messages_of(state)), _bookmark_in(state), config, None, 0)
+
+
+def _bookmark_in(state: Any) -> str | None:
+    return state.get(BOOKMARK) if isinstance(state, Mapping) else None
+
+
+def _history_of(
+    stored: list[BaseMessage], bookmark: str | None, config: RunnableConfig, tools: Collection[str] | None, settled: int
+) -> History:
     if settled and bookmark not in (None, stored[settled].response_metadata[BOOKMARK]):
         settled = 0
-    older: list[Any] = stored[:settled]
     translated = _translated(stored[settled:])
     messages = [message.item for message in translated]
     marks = [(at, mark) for at, message in enumerate(messages) if (mark := message.response_metadata.get(BOOKMARK))]
@@ -409,28 +443,36 @@ def history_of(state: Any, config: RunnableConfig, tools: Collection[str] | None
         if isinstance(message, ToolMessage) and not history_rules.is_stand_in(message.text):
             answered.append((message.tool_call_id, message.name or names.get(message.tool_call_id, "")))
 
-    said = [_text_of(message) for message in older if message.type in ("human", "tool")]
-    said += [_text_of(message) for message in messages if isinstance(message, HumanMessage | ToolMessage)]
-    ids = {call["id"] or "" for message in messages if isinstance(message, AIMessage) for call in message.tool_calls}
-    ids.update(message.tool_call_id for message in older if message.type == "tool")
     unanswered = history_rules.unanswered(translated)
     successes = _restored_successes(stored[settled:], {tool_call_id for tool_call_id, _ in answered})
     return History(
         thread_of(config),
         bookmark,
         answered,
-        said,
-        ids,
+        LazyList(partial(_list_texts, stored, settled, messages)),
+        LazyList(partial(_list_tool_call_ids, stored, settled, messages)),
         tools,
         unanswered,
         successes=successes,
-        turn=turn_in(stored, config),
+        turn=_turn_of(stored, config),
         inserts_earlier_calls=True,
         messages=() if is_only_in_state else translated[marked:],
         answers_to=partial(_answers_to, since),
         bypassed={one for one in history_rules.find_unread_answers(translated) if _answers_to(since, one)},
         list_calls=partial(_list_calls, stored),
     )
+
+
+def _list_texts(stored: Sequence[Any], settled: int, newer: Sequence[Any]) -> list[str]:
+    texts = [_text_of(message) for message in stored[:settled] if message.type in ("human", "tool")]
+    return texts + [_text_of(message) for message in newer if isinstance(message, HumanMessage | ToolMessage)]
+
+
+def _list_tool_call_ids(stored: Sequence[Any], settled: int, newer: Sequence[Any]) -> list[str]:
+    """Each call among the settled messages has its answer."""
+    ids = [message.tool_call_id for message in stored[:settled] if message.type == "tool"]
+    replies = [message for message in newer if isinstance(message, AIMessage)]
+    return ids + [call["id"] or "" for reply in replies for call in reply.tool_calls]
 
 
 def _list_calls(stored: Sequence[Any]) -> list[tuple[str, str]]:
@@ -444,6 +486,10 @@ def turn_in(state: Any, config: RunnableConfig) -> Turn | None:
         messages = _converted(messages_of(state))
     except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
         messages = []
+    return _turn_of(messages, config)
+
+
+def _turn_of(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None:
     newest = list(islice(_exchanges_newest_first(messages), 2))
     request = next((message.item for message in newest if message.kind is MessageKind.USER), None)
     own_id = None if request is None or "lc_source" in request.additional_kwargs else request.id
