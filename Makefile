@@ -37,7 +37,7 @@ INSTALL_PACKAGES ?= $(PIP_INSTALL) --no-compile
 INSTALL_FOR_ADK ?= $(BIN)/python -m pip --python $(GOOGLE_ADK) install --quiet --disable-pip-version-check --no-compile
 INSTALL_FOR_DOCS ?= $(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 
-.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all test-release compatibility bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog mutation lint check container-images broker-start broker-stop clean
+.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all test-release compatibility bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog soak mutation lint check container-images broker-start broker-stop clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 20
@@ -181,6 +181,9 @@ chaos-mutants: setup ## Check that the oracle of `make chaos` catches injected b
 
 chaos-backlog: compiled ## Drain a large backlog and measure memory (EVENTS=10000000)
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos.backlog --write --events $(or $(EVENTS),10000000)
+
+soak: setup ## Check that an agent's memory levels off over a million calls with faults: an hour (CALLS=300000, KAFKA=HOST:PORT)
+	@$(BIN)/python -m tests.support.soak $(if $(CALLS),--calls $(CALLS)) $(if $(KAFKA),--kafka $(KAFKA))
 
 lint: setup ## Run the linter, and check the formatting
 	@$(BIN)/ruff check .

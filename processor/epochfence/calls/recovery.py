@@ -30,7 +30,7 @@ from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.closing_lookup import may_be_kept_by_operator
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import OTHERS_FIRST_MS, CompensationRun, Compensator, NoAnswer
-from epochfence.clients.journal.interfaces import Journal
+from epochfence.clients.journal.interfaces import CompensatorJournal
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.planner_call import may_have_unused_right
 from epochfence.clients.recovery_policy import RecoveryPolicy
@@ -75,7 +75,7 @@ class CallRecovery(RecoveryPolicy):
         self,
         calls: CallLog,
         unfinished: OpenCalls,
-        journal: Journal,
+        journal: CompensatorJournal,
         on_attention: AttentionFunction | None,
         agent: str = "",
     ) -> None:

@@ -36,8 +36,8 @@ from epochfence.clients.connections.interface import (
     check_rights,
     require_right_to_write,
 )
-from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.journal.interfaces import Journal
+from epochfence.clients.journal.recent import RecentDoneKeys
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensating, Escalated, state_of
 from epochfence.clients.planner import DEFAULT_TIMEOUT_MS
@@ -51,7 +51,6 @@ from epochfence.protocol.conventions.tries import tries
 from epochfence.protocol.events import Result
 from epochfence.stories import State
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.threads import in_thread
 
 log = Log()
 
@@ -168,7 +167,6 @@ class Calls:
         - `wait_timeout_ms`: the longest time that a call waits for earlier calls.
         """
         await check_rights(connection, "agent")
-        journal = journal or await in_thread(MemoryJournal)
         calls = CallLog(connection, name, answer_timeout_ms)
         known_tools: dict[str, Tool] = {}
         unfinished = OpenCalls(known_tools)
@@ -176,7 +174,7 @@ class Calls:
         rollback = RollbackExecutor(calls, agent, unfinished, known_tools.__contains__)
         resources = Resources(calls)
         equal_calls = DuplicateCalls(calls, unfinished)
-        recovery = CallRecovery(calls, unfinished, journal, on_attention, agent)
+        recovery = CallRecovery(calls, unfinished, journal or RecentDoneKeys(), on_attention, agent)
         services = Services(
             calls, agent, unfinished, resources, rollback, running, wait_timeout_ms, equal_calls, recovery.until_current
         )

@@ -22,7 +22,7 @@ from epochfence.clients.connections.interface import Batch, Connection, home_of
 from epochfence.clients.dispatch_loop import GRACE_MS, DispatchLoop
 from epochfence.clients.function_runner import FunctionOutcome, end_of, records_messages, warn_of_outcome, with_message
 from epochfence.clients.journal.grouped import Grouped
-from epochfence.clients.journal.interfaces import Done, DoneJournal, ErasesAnswers, Journal
+from epochfence.clients.journal.interfaces import CompensatorJournal, Done, DoneJournal, ErasesAnswers
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import new_id
@@ -157,7 +157,7 @@ class Compensator(DispatchLoop):
         connection: Connection,
         handlers: Mapping[str, CompensationFunction] | CompensationFunction,
         *,
-        journal: Journal,
+        journal: CompensatorJournal,
         name: str = "compensator",
         concurrency: int | None = None,
         concurrency_per_tool: int | None = None,

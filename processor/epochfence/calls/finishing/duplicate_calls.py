@@ -33,6 +33,8 @@ from epochfence.system.bounded_dict import BoundedDict
 
 _CONVERSATIONS = 10_000
 """The number of conversations whose entries a process remembers."""
+_MAX_IDLE_MS = 24 * 3600 * 1000
+"""The entries of a conversation are dropped when it has been idle for this time, or for `retention_ms`."""
 
 
 def target_digest(target: bytes | None) -> str | None:
@@ -50,6 +52,7 @@ class Index:
 
     incarnation: int | None
     entries: int = 0
+    used_ms: int = 0
     requests: dict[_Likeness, list[Numbered[CallRequested]]] = field(default_factory=dict)
     """The equal requests, the oldest first."""
     left_at: dict[str, int] = field(default_factory=dict)
@@ -163,6 +166,8 @@ class DuplicateCalls:
 
     async def _updated_index(self, conversation: str, head: LedgerHead, own: CallRequested) -> Index:
         index = self._index_of(conversation, head.incarnation)
+        index.used_ms = head.now_ms
+        self._drop_idle_indexes(head.now_ms)
         if head.accepted and head.count == index.entries + 1:
             index.take(Numbered(head.count, head.now_ms, own))  # the only new entry is that of this request
         else:
@@ -210,6 +215,12 @@ class DuplicateCalls:
             index = Index(incarnation)
         self._indexes[conversation] = index
         return index
+
+    def _drop_idle_indexes(self, now_ms: int) -> None:
+        """Free the indexes of idle conversations. The next call of one reads its ledger again."""
+        idle_ms = min(self._calls.retention_ms or _MAX_IDLE_MS, _MAX_IDLE_MS)
+        while next(iter(self._indexes.values())).used_ms < now_ms - idle_ms:
+            self._indexes.popitem(last=False)
 
     async def _state_after_its_caller(
         self, earlier: Numbered[CallRequested], index: Index, tool: Tool

@@ -113,11 +113,15 @@ class ErasesAnswers(Protocol):
         """Drop the answers of settled starts, or of done keys. The log has them. The entries stay."""
 
 
-class Journal(Protocol):
+class CompensatorJournal(Protocol):
+    """The part of a journal that a compensator uses."""
+
+    def done_keys(self, topic_id: str, name: str) -> DoneJournal:
+        """The journal of one compensator."""
+
+
+class Journal(CompensatorJournal, Protocol):
     """A place that survives the process: a file, or a database that several machines share."""
 
     def starts(self, topic_id: str, runner: str, owner: str) -> StartJournal:
         """The journal of a gateway. From now on, an earlier process with the same owner is fenced."""
-
-    def done_keys(self, topic_id: str, name: str) -> DoneJournal:
-        """The journal of one compensator."""
