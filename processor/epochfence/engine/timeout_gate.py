@@ -4,6 +4,9 @@ A sender's open transaction hides all later records of its partition, also those
 watermark shows them. So a Timeout waits for the high watermark *as it was when the Timeout was first seen*. Later
 transactions begin above it, and a sender that always has one open cannot starve the Timeout.
 
+A frozen leader hides records too (kafka/leader_ends.py). While an end is unknown, a Timeout waits for the first high
+watermark that is known again.
+
 The other inputs go on. Later records of `timeouts` wait too, because each input is decided in the order of its offsets.
 Nothing is stored: a waiting Timeout is an undecided input, and the partition's next owner waits for it again.
 """
@@ -23,6 +26,8 @@ from epochfence.wire.schemas import INPUT_TOPICS
 TIMEOUTS: Final[int] = INPUT_TOPICS.index("timeouts")
 RESULTS: Final[int] = INPUT_TOPICS.index("results")
 ANSWERS: Final[tuple[int, ...]] = (RESULTS, INPUT_TOPICS.index("compensations"))
+UNKNOWN_END: Final[int] = 1 << 60
+"""The high watermark of an input whose leader does not answer. It is above every offset."""
 _TIMEOUTS_TO: Final = attrgetter("timeouts_to")
 
 
@@ -39,6 +44,10 @@ class _Barrier(NamedTuple):
     timeouts_to: int
     high_watermark: int
     seen_s: float
+
+
+def _lowered(barrier: _Barrier, high_watermark: int) -> _Barrier:
+    return _Barrier(barrier.timeouts_to, min(barrier.high_watermark, high_watermark), barrier.seen_s)
 
 
 def awaited_inputs(event: Event | None) -> tuple[int, ...]:
@@ -95,6 +104,8 @@ class TimeoutGate:
     def _note_barrier(self, number: int, barrier: _Barrier, first_undecided: int) -> None:
         barriers = self._barriers.setdefault(number, [])
         del barriers[: bisect_right(barriers, first_undecided, key=_TIMEOUTS_TO)]
+        if barriers and barriers[-1].high_watermark == UNKNOWN_END and barrier.high_watermark != UNKNOWN_END:
+            barriers[:] = [_lowered(each, barrier.high_watermark) for each in barriers]
         if not barriers or barriers[-1].timeouts_to < barrier.timeouts_to:
             barriers.append(barrier)
 

@@ -1,7 +1,8 @@
-"""One or three Kafka brokers, each a process on this machine with a copy of everything: to be killed one by one.
+"""One to three Kafka brokers, each a process on this machine: to be killed one by one.
 
-Each is broker and controller. It has two listeners: one for whoever is not to be disturbed (the other brokers, the
-load, the checker), and one whose clients are told the address of a proxy (tests/support/chaos/proxy.py).
+Each of three is also a controller, and has a copy of everything. Of two, only the first is a controller, so that the
+second may fail. A broker has two listeners: one for whoever is not to be disturbed (the other brokers, the load, the
+checker), and one whose clients are told the address of a proxy (tests/support/chaos/proxy.py).
 """
 
 import base64
@@ -90,6 +91,7 @@ class Brokers:
         self._pom = re.sub(rb"(?<=<kafka.version>)[^<]+", version.encode(), java.pom()) if version else None
         self.directory, self.nodes = directory.resolve(), tuple(proxy_ports)
         count = len(self.nodes)
+        self._voters = self.nodes if count == len(NODES) else self.nodes[:1]
         ports = _free_ports(3 * count)
         self._ports, self._proxied, self._controllers = (
             dict(zip(self.nodes, ports[at : at + count], strict=True)) for at in range(0, 3 * count, count)
@@ -251,15 +253,24 @@ class Brokers:
 
     def keep_copies(self, topic: str, partition: int, nodes: list[int]) -> None:
         """Move the copies of a partition to these brokers, and wait until the others have none."""
+        self.reassign({(topic, partition): nodes})
+
+    def reassign(self, replicas: Mapping[tuple[str, int], list[int]]) -> None:
+        """`keep_copies` for several partitions at once."""
         admin: Any = KafkaAdminClient(bootstrap_servers=self.bootstrap_servers.split(","), request_timeout_ms=10_000)
         try:
-            admin.alter_partition_reassignments({AskedPartition(topic, partition): nodes})
+            admin.alter_partition_reassignments({AskedPartition(*place): nodes for place, nodes in replicas.items()})
         finally:
             admin.close()
         deadline = time.monotonic() + START_TIMEOUT_S
-        while self._metadata(topic).topics[topic].partitions[partition].replicas != nodes:
-            assert time.monotonic() < deadline, f"{topic}[{partition}] has not moved"
-            time.sleep(0.1)
+        for (topic, partition), nodes in replicas.items():
+            while self._metadata(topic).topics[topic].partitions[partition].replicas != nodes:
+                assert time.monotonic() < deadline, f"{topic}[{partition}] has not moved"
+                time.sleep(0.1)
+
+    def partitions(self) -> list[tuple[str, int]]:
+        """(topic, partition) for all topics, also Kafka's own."""
+        return [(name, number) for name, topic in self._metadata().topics.items() for number in topic.partitions]
 
     def wait_whole(self, timeout_s: float = START_TIMEOUT_S) -> None:
         """Wait until all brokers are there and every partition has all its copies in sync."""
@@ -368,13 +379,17 @@ class Brokers:
     def _properties(self, node: int) -> dict[str, str]:
         listeners = {"PLAINTEXT": self._ports, "PROXIED": self._proxied, "CONTROLLER": self._controllers}
         told = {"PLAINTEXT": self._ports, "PROXIED": self._proxy_ports}
+        if node not in self._voters:
+            del listeners["CONTROLLER"]
         return {
             **SINGLE_NODE,
             **self._more,
             "node.id": str(node),
+            "process.roles": "broker,controller" if node in self._voters else "broker",
+            "broker.rack": f"rack-{node}",
             "listeners": ",".join(f"{name}://127.0.0.1:{ports[node]}" for name, ports in listeners.items()),
             "advertised.listeners": ",".join(f"{name}://127.0.0.1:{ports[node]}" for name, ports in told.items()),
-            "controller.quorum.voters": ",".join(f"{n}@127.0.0.1:{self._controllers[n]}" for n in self.nodes),
+            "controller.quorum.voters": ",".join(f"{n}@127.0.0.1:{self._controllers[n]}" for n in self._voters),
             "log.dirs": str(self.data(node)),
         }
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from tests.support.chaos import (
     broker_faults,
     company_faults,
+    frozen_faults,
     life_faults,
     maintenance_faults,
     network_faults,
@@ -100,6 +101,21 @@ SCENARIOS: dict[str, Entry] = {
     "restarts": Entry("broker: restarts a hundred times or more", maintenance_faults.restarts),
     "clock-back": Entry("broker: its clock steps back ten minutes", maintenance_faults.a_clock_that_steps_back),
     "frozen": Entry("broker: the transaction coordinator stands still", maintenance_faults.a_frozen_coordinator),
+    "frozen-follower": Entry(
+        "broker: the follower of `results` in the processor's `client.rack` stands still",
+        frozen_faults.a_frozen_follower,
+        properties=frozen_faults.PROPERTIES,
+    ),
+    "frozen-leader": Entry(
+        "broker: the leader of `results` stands still",
+        frozen_faults.a_frozen_leader,
+        properties=frozen_faults.PROPERTIES,
+    ),
+    "frozen-readers": Entry(
+        "broker: the leader of a plain consumer and of a Faust app stands still",
+        frozen_faults.a_frozen_leader_of_readers,
+        properties=frozen_faults.PROPERTIES,
+    ),
     "coordinator-gone": Entry("broker: the group coordinator leaves", maintenance_faults.the_group_coordinator_leaves),
     "new-address": Entry("broker: comes back under another address", maintenance_faults.new_addresses),
     "all-down": Entry("cluster: `kill -9` of all brokers", maintenance_faults.all_brokers_killed),

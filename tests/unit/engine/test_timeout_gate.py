@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.engine.merge import Merge
-from epochfence.engine.timeout_gate import InputEnd, TimeoutGate
+from epochfence.engine.timeout_gate import UNKNOWN_END, InputEnd, TimeoutGate
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.vocabulary import Cause
@@ -82,6 +82,15 @@ def test_transactions_that_begin_after_a_timeout_do_not_hold_it():
     assert inputs.take(results=(2, 6), compensations=(0, 2)) == [20]
     assert inputs.take(results=(4, 8), compensations=(0, 3)) == []
     assert inputs.take(results=(4, 8), compensations=(1, 3)) == [30]
+
+
+def test_a_timeout_waits_for_a_silent_leader_and_then_only_for_the_first_end_that_it_reports():
+    inputs = Inputs()
+    inputs.fetch(builders.timeout(1), 20)
+    assert inputs.take(results=(0, UNKNOWN_END)) == []
+    assert inputs.take(results=(0, 2)) == []
+    assert inputs.take(results=(1, 4)) == []
+    assert inputs.take(results=(2, 6)) == [20]
 
 
 def test_each_timeout_waits_until_its_own_bound_also_across_an_abort():

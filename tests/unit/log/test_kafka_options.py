@@ -21,6 +21,7 @@ from epochfence.log.kafka.options import (
     PROTECTED,
     admin_config,
     open_client,
+    plain_consumer_config,
     processor_consumer_config,
     processor_producer_config,
     reader_config,
@@ -120,6 +121,24 @@ def test_a_processor_may_be_held_up_by_a_stopped_transaction_without_losing_its_
     """A coordinator looks for timed-out transactions every 10 s, so one lasts up to its timeout and 10 s."""
     poll_ms = config("processor_consumer", transaction_timeout_ms=transaction_timeout_ms)["max.poll.interval.ms"]
     assert poll_ms > transaction_timeout_ms + 10_000
+
+
+@pytest.mark.parametrize(
+    ("kafka", "timeout_ms"),
+    [({}, 10_000), ({"socket.timeout.ms": 45_000}, 45_000), ({"fetch.wait.max.ms": 30_000}, 31_000)],
+)
+def test_consumers_give_up_on_a_frozen_broker_as_soon_as_senders_unless_the_settings_differ(kafka, timeout_ms):
+    consumers = [config(name, kafka=kafka) for name in ("reader", "sharing_reader", "processor_consumer")]
+    for made in [*consumers, plain_consumer_config(load_settings(kafka=kafka), NOWHERE, "shop")]:
+        assert made["socket.timeout.ms"] == timeout_ms
+        assert made["socket.connection.setup.timeout.ms"] == config("sender")["socket.connection.setup.timeout.ms"]
+
+
+def test_only_a_users_own_consumer_may_read_from_a_follower():
+    kafka = {"client.rack": "zone-2"}
+    for name in ("reader", "sharing_reader", "processor_consumer"):
+        assert "client.rack" not in config(name, kafka=kafka)
+    assert plain_consumer_config(load_settings(kafka=kafka), NOWHERE, "shop")["client.rack"] == "zone-2"
 
 
 def test_the_read_ahead_of_a_consumer_is_bounded() -> None:

@@ -11,7 +11,7 @@ from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, Right, may, missing_
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask
 from epochfence.log.kafka.broker_requirements import broker_faults, broker_settings
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.options import reader_config, sender_config
+from epochfence.log.kafka.options import RACK, reader_config, sender_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schema_writing import missing_schemas, pin_partition_count, write_schemas
 from epochfence.log.kafka.schemas import TopicSchemaLookup
@@ -52,6 +52,8 @@ def refuse_unfit_topics(settings: Settings, bootstrap: str) -> None:
         _warn(difference)
     for note in compared.notes():
         log.warning(note)
+    if settings.kafka.get(RACK):
+        log.warning(f"the processor reads from partition leaders, whatever {RACK} under [kafka] says")
     topics = ask("list the topics", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S)).topics
     for fault in broker_faults(broker_settings(admin), settings, topics):
         log.warning(fault.sentence, broker=fault.broker)

@@ -35,6 +35,7 @@ from epochfence.engine.kafka.commit_interval import BACKLOG_RECORDS, commit_inte
 from epochfence.engine.kafka.consumer_errors import ConsumerFencedError, PartitionFaultError, place_of_bug
 from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.kafka.hang_guard import Overseer
+from epochfence.engine.kafka.leader_ends import LeaderEnds
 from epochfence.engine.kafka.membership import Membership
 from epochfence.engine.kafka.transactions import ProducerSink, TransactionAbortedError, Transactions
 from epochfence.engine.process.assignment import Restorer, group_offsets
@@ -53,6 +54,7 @@ from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.options import (
+    admin_config,
     group_offsets_config,
     open_client,
     processor_consumer_config,
@@ -240,6 +242,7 @@ class Worker:
         self._consumer = open_client(Consumer, consumer)
         self._membership = Membership(settings, bootstrap, slot, self._consumer.memberid)
         self._fetcher = Fetcher(self._consumer, self._facts.input_topics, reader, consumer["group.id"])
+        self._leader_ends = LeaderEnds(admin_config(settings, bootstrap), self._facts.input_topics)
         limit = smallest_message_limit(admin, [self._facts.decisions_topic, self._facts.table_topic])
         producer = processor_producer_config(settings, bootstrap, slot, limit)
         timeout_ms = settings.transaction_timeout_ms
@@ -296,6 +299,7 @@ class Worker:
     def _run_and_close(self) -> None:
         try:
             self._overseer.start()
+            self._leader_ends.start()
             self._stray_watch.start()
             self._transaction_watch.start()
             self._transactions.start()
@@ -350,6 +354,7 @@ class Worker:
         revokes the partitions, and a revoke commits. So the tasks are dropped first.
         """
         self._tasks, self._doubtful, self._is_closing = {}, set(), True
+        self._leader_ends.stop()
         self._stray_watch.stop()
         self._transaction_watch.stop()
         self._snapshot_restores.stop()
@@ -457,10 +462,13 @@ class Worker:
         return tasks[self._first_task :] + tasks[: self._first_task]
 
     def _decide_task(self, task: PartitionTask, now_ms: int) -> int:
-        ends = self._fetcher.look_at_ends(task)
-        if expired := task.timeout_gate.update(ends, time.monotonic(), self._max_timeout_wait_s):
+        now_s = time.monotonic()
+        ends = self._leader_ends.confirm(task.number, self._fetcher.look_at_ends(task), now_s)
+        if expired := task.timeout_gate.update(ends, now_s, self._max_timeout_wait_s):
             self._metrics.expired_timeout_waits += expired
-            log.error("timeouts stop waiting for an open transaction", partition=task.number, timeouts=expired)
+            log.error(
+                "timeouts stop waiting for an open transaction or a leader", partition=task.number, timeouts=expired
+            )
         decided = task.decide(_DECIDE_BATCH, now_ms, self._sink, self._transactions.room_bytes)
         if task.blocked_by is not None:
             log.warning("waiting for a schema", partition=task.number, why=str(task.blocked_by))
@@ -670,6 +678,7 @@ class Worker:
             self._group = consumer.consumer_group_metadata()
             self._membership.joined()
             self._fetcher.arrived(self._tasks)
+            self._leader_ends.follow([*self._tasks, *self._gained], time.monotonic())
             self._metrics.arrived(self._tasks.values(), kept)
             if self._watchdogs is not None:
                 self._watchdogs.arrived(self._tasks.values(), kept)
@@ -729,6 +738,7 @@ class Worker:
         self._unrewound = set()
         self._table_pace = TablePace()
         self._fetcher.arrived()
+        self._leader_ends.follow([], time.monotonic())
         self._uncommitted_since = None
 
     def _leave_group(self) -> None:

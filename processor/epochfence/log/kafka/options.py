@@ -31,6 +31,10 @@ OUTPUT_MESSAGE_MAX_BYTES = 8 * MEBIBYTE
 """Largest record of `decisions` and `epoch-table`, as in topics/*.yaml: one may hold three bodies."""
 IDLE_MS = 20_000
 """A connection that was idle for this time is not used again. Load balancers commonly drop one after 30 s or more."""
+CONNECT_TIMEOUT_MS = 5_000
+REQUEST_TIMEOUT_MS = 10_000
+"""A frozen broker closes no connection. A client looks for the new leader only when its request has timed out."""
+RACK = "client.rack"
 
 _BY_SETTING = "set {} instead"
 _CORRECTNESS = "exactly-once and the fence depend on it"
@@ -86,7 +90,7 @@ def reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
         # librdkafka needs a name even without a group. No offset is ever committed under it.
         "group.id": f"{settings.topic_prefix}reader",
     }
-    return _merge(settings, bootstrap, tuned={**_QUICK_TO_FAIL, **_NO_IDLE_CONNECTIONS, **_BOUNDED_FETCH}, fixed=fixed)
+    return _own_consumer_config(settings, bootstrap, tuned=_NO_IDLE_CONNECTIONS, fixed=fixed)
 
 
 def group_offsets_config(settings: Settings, bootstrap: str, *, stable: bool) -> dict[str, Any]:
@@ -114,7 +118,7 @@ def sharing_reader_config(settings: Settings, bootstrap: str, group: str) -> dic
         # Between two polls there may be a transaction with a slow database. A slower reader only loses its partitions.
         "max.poll.interval.ms": max(300_000, settings.session_timeout_ms),
     }
-    return _merge(settings, bootstrap, tuned={**_QUICK_TO_FAIL, **_BOUNDED_FETCH}, fixed=fixed)
+    return _own_consumer_config(settings, bootstrap, tuned={}, fixed=fixed)
 
 
 def plain_consumer_config(settings: Settings, bootstrap: str, group_id: str) -> dict[str, Any]:
@@ -128,7 +132,7 @@ def plain_consumer_config(settings: Settings, bootstrap: str, group_id: str) -> 
         "check.crcs": True,
         "allow.auto.create.topics": False,
     }
-    return _merge(settings, bootstrap, tuned=_BOUNDED_FETCH, fixed=fixed)
+    return _merge(settings, bootstrap, tuned=_consumer_defaults(settings), fixed=fixed)
 
 
 def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> dict[str, Any]:
@@ -155,7 +159,7 @@ def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> 
         # Heartbeats continue without polls, and the transaction timeout ends a transaction that hangs.
         "max.poll.interval.ms": max(900_000, settings.session_timeout_ms, 2 * settings.transaction_timeout_ms),
     }
-    return _merge(settings, bootstrap, tuned={**_BOUNDED_FETCH, **_SHORT_READ_AHEAD}, fixed=fixed)
+    return _own_consumer_config(settings, bootstrap, tuned=_SHORT_READ_AHEAD, fixed=fixed)
 
 
 def processor_producer_config(
@@ -306,9 +310,9 @@ def open_client(kind: Callable[[dict[str, Any]], Client], config: dict[str, Any]
 
 
 _QUICK_TO_FAIL = {
-    # The defaults are 30 s to connect and 60 s for an answer, too long for a user at a terminal.
-    "socket.connection.setup.timeout.ms": 5_000,
-    "socket.timeout.ms": 10_000,
+    # The defaults are 30 s to connect and 60 s for an answer, too long for a frozen broker or a user at a terminal.
+    "socket.connection.setup.timeout.ms": CONNECT_TIMEOUT_MS,
+    "socket.timeout.ms": REQUEST_TIMEOUT_MS,
 }
 
 _NO_IDLE_CONNECTIONS = {
@@ -364,6 +368,26 @@ _ACKNOWLEDGED_BY_ALL = {
     "partitioner": "murmur2_random",
     "allow.auto.create.topics": False,
 }
+
+
+def _consumer_defaults(settings: Settings) -> dict[str, Any]:
+    """The timeouts and fetch sizes of all consumers. JoinGroup, SyncGroup and heartbeats have their own timeouts."""
+    defaults = {**_QUICK_TO_FAIL, **_BOUNDED_FETCH}
+    fetch_wait_ms = str(settings.kafka.get("fetch.wait.max.ms", ""))
+    if fetch_wait_ms.isdecimal():
+        # Other requests queue behind a fetch that waits at the broker. librdkafka asks for a second more, up to 300 s.
+        defaults["socket.timeout.ms"] = max(REQUEST_TIMEOUT_MS, min(int(fetch_wait_ms) + 1_000, 300_000))
+    return defaults
+
+
+def _own_consumer_config(
+    settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: dict[str, Any]
+) -> dict[str, Any]:
+    """A consumer of this project, which reads from leaders. Raises UsageError."""
+    config = _merge(settings, bootstrap, tuned={**_consumer_defaults(settings), **tuned}, fixed=fixed)
+    # With a rack it may be sent to a follower. If that one lags or freezes, it reports an end that is long past.
+    config.pop(RACK, None)
+    return config
 
 
 def _merge(settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: dict[str, Any]) -> dict[str, Any]:
