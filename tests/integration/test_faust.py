@@ -3,10 +3,12 @@
 import json
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 from epochfence.clients.call_ids import for_business_key
 from epochfence.log.running_hash import START
@@ -21,7 +23,7 @@ from tests.support.servers.cluster import Cluster
 from tests.support.servers.corner import Corner
 from tests.support.servers.fenced import Fenced
 from tests.support.servers.topic_changes import create_topic
-from tests.support.waiting import until
+from tests.support.waiting import stays, until
 
 pytestmark = pytest.mark.integration
 
@@ -131,14 +133,13 @@ def test_an_agent_that_is_exactly_once_answers_dispatches(fenced: Fenced, tmp_pa
     (tmp_path / "acting.py").write_text(ACTING)
     corner = fenced.corner
     corner.add_partitions("results", 7)
-    with FaustWorker(corner, "acting", tmp_path) as worker:
+    with FaustWorker(corner, "acting", tmp_path):
         now_ms = time.time_ns() // 1_000_000
         corner.send_all(
             call(call_id=f"acted-{number}", timeout_ms=60_000, occurred_at_ms=now_ms) for number in range(5)
         )
         # Not so many decisions in all: the agent answers what others have left open too.
         until(lambda: len(commits_of(corner, "acted-")) == 5, "the agent's answers are committed", 90)
-        worker.kill()  # in exactly_once it does not always leave when it is told to
     committed = commits_of(corner, "acted-")
     assert len({each.call_id for each in committed}) == len(committed) == 5
     assert {each.committed_outcome for each in committed} == {Outcome.SUCCESS}
@@ -176,6 +177,89 @@ def test_a_record_that_is_no_decision_stops_the_worker_each_time(corner: Corner,
             assert worker.wait_exit() != 0
             assert "]@1 is no decision" in worker.said()
     assert len(worker.lines()) <= 2, "the one after the damage was never shown; the one before it may come again"
+
+
+SHIPPING = """
+import asyncio, json, pathlib, sys
+import faust
+from epochfence.clients.faust import {topic}
+from epochfence.settings import load_settings
+
+output, settings = sys.stdout, load_settings()
+app = faust.App(
+    settings.topic_prefix + "view.shipping",
+    broker="kafka://" + settings.bootstrap_servers,
+    topic_disable_leader=True,
+    processing_guarantee="{guarantee}",
+    broker_commit_interval={commit_interval},
+    broker_session_timeout=6,
+    broker_heartbeat_interval=0.5,
+)
+
+@app.agent({topic}(app), concurrency=2)
+async def ship(stream):
+    async for committed in stream:
+        call_id = committed.decision.call_id
+        print(json.dumps(dict(call_id=call_id)), file=output, flush=True)
+        while call_id == "slow" and not (pathlib.Path("hurry").exists() and not app.consumer.flow_active):
+            await asyncio.sleep(0.05)
+"""
+
+
+@pytest.mark.rotating(one_in=2)
+@pytest.mark.parametrize(
+    ("topic", "guarantee"), [("decisions_topic", "at_least_once"), ("acting_on_dispatches", "exactly_once")]
+)
+def test_a_worker_commits_what_it_has_finished_and_nothing_else(corner, tmp_path, topic, guarantee):
+    for module, commit_interval in (("often", 0.2), ("never", 3600), ("joining", 3600)):
+        app = SHIPPING.format(topic=topic, guarantee=guarantee, commit_interval=commit_interval)
+        (tmp_path / f"{module}.py").write_text(app)
+    writer, place = corner.transactional("writer"), TopicPartition(f"{corner.prefix}decisions", 0)
+
+    def decide(call_id, seq, *, sealed=True, commits=True):
+        """Write a decision in a transaction of its own. Returns its offset. The next one is the marker's."""
+        offset = corner.end("decisions", 0)
+        writer.begin_transaction()
+        writer.produce(place.topic, value_of(replace(committed_of(call_id), seq=seq), sealed=sealed), partition=0)
+        writer.flush(60)
+        (writer.commit_transaction if commits else writer.abort_transaction)(60)
+        until(lambda: corner.end("decisions", 0, committed=True) == offset + 2, "the marker is written")
+        return offset
+
+    def committed():
+        return group.committed([place], 60)[0].offset
+
+    with closing(Consumer(corner.reader_config | {"group.id": f"{corner.prefix}view.shipping"})) as group:
+        # An idle worker has no lag. After `kill -9`, only what follows a running handler is repeated.
+        decide("a", 1)
+        decide("b", 2)
+        aborted = decide("aborted", 3, commits=False)
+        with FaustWorker(corner, "often", tmp_path) as worker:
+            until(lambda: committed() == aborted + 2, "the markers and the aborted record are committed")
+            before_slow = decide("c", 3)
+            until(lambda: committed() == before_slow + 2, "c is committed")
+            decide("void", 3)
+            decide("slow", 4)
+            decide("d", 5)
+            assert seen_by(worker, 5) == ["a", "b", "c", "slow", "d"]
+            stays(lambda: committed() == before_slow + 2, "a running handler holds the offset", for_s=1)
+            worker.kill()
+
+        # A rebalance and SIGTERM each wait for the running handler and commit it, but no unsealed decision.
+        (tmp_path / "hurry").touch()
+        with FaustWorker(corner, "never", tmp_path) as worker:
+            assert seen_by(worker, 2) == ["slow", "d"]
+            with FaustWorker(corner, "joining", tmp_path) as other:
+                until(lambda: "Worker ready" in other.said(), "the second worker has its partitions")
+                decide("e", 6)
+                last = decide("slow", 7)
+                decide("unsealed", 8, sealed=False)
+                until(lambda: len(worker.lines() + other.lines()) >= 4, "the new decisions are handled")
+                assert sorted(seen_by(worker, 0) + seen_by(other, 0)) == ["d", "e", "slow", "slow"]
+                for each in (worker, other):
+                    each.terminate()
+                assert [worker.wait_exit(), other.wait_exit()] == [0, 0]
+        assert last < committed() <= last + 2
 
 
 SLOW_TO_COMMIT = """

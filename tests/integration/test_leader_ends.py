@@ -7,7 +7,8 @@ from epochfence.engine.timeout_gate import RESULTS, UNKNOWN_END, InputEnd
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import load_settings
 from epochfence.wire.schemas import INPUT_TOPICS
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.corner import Corner
+from tests.support.waiting import until
 
 
 def test_a_leader_corrects_a_stale_end_and_a_partition_without_one_holds_no_other(cluster, prefix, tmp_path):
@@ -24,7 +25,7 @@ def test_a_leader_corrects_a_stale_end_and_a_partition_without_one_holds_no_othe
         assert end_of(0, assigned_s) == end_of(1, assigned_s) == 1
         leaders.start()
         try:
-            until(lambda: end_of(0, assigned_s) == 3, "the leader has answered", 60)
+            until(lambda: end_of(0, assigned_s) == 3, "the leader has answered")
         finally:
             leaders.stop()
             leaders.join()

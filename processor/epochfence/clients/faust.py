@@ -6,6 +6,7 @@ needs, whatever the settings of the app say:
 - They read only committed records.
 - Faust never creates a topic.
 - A record that cannot be decoded is not skipped.
+- The app commits the decisions that it has finished, and no others.
 - The partitioner must be murmur2.
 
 docs/clients/decisions.md says why Faust cannot run the processor.
@@ -27,25 +28,26 @@ Example:
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any, TypeVar, cast
 
 from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient
 
+from epochfence.clients.faust_progress import PartitionProgress
 from epochfence.errors import ClusterError, UsageError, extra
 from epochfence.log.committed_decision import CommittedDecision, decision_of
-from epochfence.log.interface import CommittedRecord
+from epochfence.log.interface import CommittedRecord, look_back_from
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, to_describe, wait
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.input_topics import sender_partition_count
+from epochfence.log.kafka.options import CONNECT_TIMEOUT_MS, REQUEST_TIMEOUT_MS
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.sealed_records import lost_decisions
 from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.logger import Log
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
-from epochfence.protocol.seal import Seal
 from epochfence.settings import Settings, load_settings
 from epochfence.system.threads import in_thread
 from epochfence.wire.codec import FRAME_BYTES, Glance, NoLookup, OutputDecoder, encode_event, frame
@@ -55,6 +57,7 @@ from epochfence.wire.schemas import TOPIC_OF_EVENT
 
 with extra("faust"):
     import faust
+    from aiokafka.client import ConnectionGroup
     from faust.transport.drivers import aiokafka as driver
     from faust.types import EventT, FutureMessage, Message, ProcessingGuarantee
 
@@ -278,6 +281,9 @@ class DecisionsTopic(_FencedTopic):
 class _CommittedThread(driver.AIOKafkaConsumerThread):
     """Faust's consumer thread, but always with `read_committed`. Faust itself uses it only for exactly-once apps."""
 
+    fetched_to: Mapping[Any, int] = {}
+    """The position in each partition after the last fetch. It includes the records that aiokafka has skipped."""
+
     def _create_worker_consumer(self, transport: Any) -> Any:
         """Create Faust's consumer with read_committed. Raises UsageError if this version of Faust ignores that."""
         consumer: Any = self.consumer
@@ -289,7 +295,19 @@ class _CommittedThread(driver.AIOKafkaConsumerThread):
             consumer.in_transaction = before
         if getattr(created, "_isolation_level", None) != _READ_COMMITTED:
             raise UsageError("this version of Faust also reads uncommitted records: use another version")
+        conf: Any = self.app.conf
+        if conf.broker_request_timeout == type(conf).broker_request_timeout.default:
+            _shorten_timeouts(created._client)
         return created
+
+    async def _fetch_records(self, consumer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Fetch as Faust does, and note the positions that belong to these records."""
+        records = await super()._fetch_records(consumer, *args, **kwargs)
+        states = {
+            place: consumer._subscription.subscription.assignment.state_value(place) for place in consumer.assignment()
+        }
+        self.fetched_to = {place: state.position for place, state in states.items() if state.has_valid_position}
+        return records
 
     async def commit(self, offsets: Any) -> bool:
         """Commit as Faust does. After a crash this thread ends, and Faust would wait for its answer for ever."""
@@ -303,78 +321,183 @@ class _CommittedThread(driver.AIOKafkaConsumerThread):
             committing.cancel()
 
 
+def _shorten_timeouts(client: Any) -> None:
+    """Make an aiokafka client give up on a frozen broker as soon as our other clients do.
+
+    aiokafka has one timeout for all requests, and a JoinGroup may take as long as a rebalance. So the connection to
+    the group coordinator keeps the app's timeout.
+    """
+    coordinator_timeout_ms = client._request_timeout_ms
+    connect = client._get_conn
+
+    async def connect_with_timeout(node_id: Any, *, group: int = ConnectionGroup.DEFAULT, **options: Any) -> Any:
+        connection = await connect(node_id, group=group, **options)
+        if connection is not None:
+            timeout_ms = coordinator_timeout_ms if group == ConnectionGroup.COORDINATION else REQUEST_TIMEOUT_MS
+            connection._request_timeout = timeout_ms / 1000
+        return connection
+
+    client._request_timeout_ms = CONNECT_TIMEOUT_MS
+    client._get_conn = connect_with_timeout
+
+
 class _CommittedConsumer(driver.Consumer):
-    """Returns decisions when a checkpoint seals them (protocol, *The seal*). Held decisions are not acknowledged."""
+    """Gives out decisions when a checkpoint seals them, and commits those that are finished (faust_progress.py).
+
+    The app's other topics keep Faust's own bookkeeping.
+    """
+
+    _thread: _CommittedThread
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._seals: dict[Any, Seal[Any]] = {}
-        self._read_to: dict[Any, int] = {}
-        self._sought: set[tuple[Any, int]] = set()
-        """The partition and offset of each seek whose records have not arrived yet."""
+        self._progress: dict[Any, PartitionProgress[Any]] = {}
+        """A partition of decisions is here from Faust's seek after an assignment until it is revoked."""
+        self._fetch_lock = asyncio.Lock()
+        """Another thread fetches. Without the lock, records from before a seek could arrive after it."""
 
     def _new_consumer_thread(self) -> _CommittedThread:
         return _CommittedThread(self, loop=self.loop, beacon=self.beacon)
 
+    def _find_topic(self, place: Any) -> DecisionsTopic | None:
+        """The topic of this partition if it holds decisions."""
+        transport: Any = self.transport
+        return cast(DecisionsTopic | None, transport.decision_topics.get(place.topic))
+
+    # ---- rebalances and seeks ---------------------------------------------------------------------------------------
+
+    async def on_partitions_revoked(self, revoked: Any) -> None:
+        """Faust forgets its acknowledgements before it commits for the last time, so they are collected first."""
+        self._collect_acks()
+        if self.app.should_stop and self.app.conf.stream_wait_empty:
+            await self.wait_empty()  # a worker that is stopping would give its partitions up without a commit
+        await super().on_partitions_revoked(revoked)
+        self._progress.clear()
+
     async def on_partitions_assigned(self, assigned: Any, generation_id: int = 0) -> None:
-        """Read each partition from its last acknowledged record, as Faust does."""
-        self._seals = {}
-        self._sought = set()
+        """Begin afresh, because another worker may have had the partitions."""
+        self._progress.clear()
         await super().on_partitions_assigned(assigned, generation_id)
+
+    async def seek_to_committed(self) -> Any:
+        """Continue at the first decision that is not finished. Faust also calls this after it has dropped a fetch."""
+        async with self._fetch_lock:
+            committed = await super().seek_to_committed()
+            places = [place for place in committed if self._find_topic(place) is not None]
+            if places:
+                for place, earliest in (await self.earliest_offsets(*places)).items():
+                    await self._resume(place, committed[place], earliest)
+            return committed
+
+    async def _resume(self, place: Any, committed: int | None, earliest: int) -> None:
+        """Seek far enough back that the seal sees the checkpoint before the first wanted decision."""
+        progress = self._progress.get(place)
+        if progress is None:
+            if committed is not None:
+                start = committed
+            elif self.app.conf.consumer_auto_offset_reset == "earliest":
+                start = earliest
+            else:
+                start = await self.position(place) or 0
+            progress = self._progress[place] = PartitionProgress(start)
+        progress.rewind()
+        await super().seek_wait({place: look_back_from(progress.position, earliest)})
 
     async def seek(self, partition: Any, offset: int) -> None:
         """Read from another offset. The decisions that the app skips do not count as lost."""
-        with self._seeking({partition: offset}):
+        async with self._seeking({partition: offset}):
             await super().seek(partition, offset)
 
     async def seek_wait(self, partitions: Any) -> None:
-        """Move several partitions, and note the offsets, so that their seals can begin again there."""
-        with self._seeking(partitions):
+        """The same for several partitions."""
+        async with self._seeking(partitions):
             await super().seek_wait(partitions)
 
-    @contextmanager
-    def _seeking(self, offsets: Mapping[Any, int]) -> Iterator[None]:
-        """Note a seek. Another thread fetches, so records from the old offset may still arrive afterwards."""
-        self._sought.update(offsets.items())
-        try:
+    @asynccontextmanager
+    async def _seeking(self, offsets: Mapping[Any, int]) -> AsyncIterator[None]:
+        starts = {place: offset for place, offset in offsets.items() if place in self._progress}
+        async with self._fetch_lock if starts else nullcontext():
             yield
-        except Exception:
-            self._sought.difference_update(offsets.items())
-            raise
+            self._progress.update({place: PartitionProgress(offset) for place, offset in starts.items()})
+
+    # ---- fetching ---------------------------------------------------------------------------------------------------
 
     async def _getmany(self, active_partitions: Any, timeout: float) -> Any:
         """Fetch as Faust does, and hold back each decision until a checkpoint seals it."""
-        fetched = await super()._getmany(active_partitions, timeout)
-        counting = {place: await self._sealed_of(place, records) for place, records in fetched.items()}
-        return {place: records for place, records in counting.items() if records}
-
-    async def _sealed_of(self, place: Any, records: list[Any]) -> list[Any]:
-        """Select the records of a partition that a checkpoint seals. Raises LogError if decisions are missing.
-
-        Records of other topics than `decisions` pass unchanged.
-        """
-        transport: Any = self.transport
-        topic = transport.decision_topics.get(place.topic)
-        if topic is None or not records:
+        async with self._fetch_lock:
+            fetched = await super()._getmany(active_partitions, timeout)
+            records = {place: batch for place, batch in fetched.items() if self._find_topic(place) is None}
+            self._collect_acks()
+            for place, progress in list(self._progress.items()):
+                await self._add_records(place, progress, fetched.get(place, []))
+                # While the worker stops or rebalances, its last transaction may have ended already.
+                if self.flow_active:
+                    progress.pass_markers(self._thread.fetched_to.get(place, 0))
+                # Faust drops the rest of a batch if the app pauses its partition. So that rest is offered again.
+                if progress.undelivered and place in active_partitions:
+                    records[place] = list(progress.undelivered)
+                    self._read_offset[place] = None  # or Faust would drop what it has seen before a seek
             return records
-        first = records[0].offset
-        read_to = self._read_to.get(place, -1)
-        reached = {(where, offset) for where, offset in self._sought if where == place and offset <= first}
-        self._sought -= reached
-        if first <= read_to or any(offset > read_to for _, offset in reached):
-            self._seals.pop(place, None)  # Faust reads these records again, or the app has skipped the ones before
-        seal = self._seals.setdefault(place, Seal())
-        counting: list[Any] = []
+
+    async def _add_records(self, place: Any, progress: PartitionProgress[Any], records: list[Any]) -> None:
+        """Raises LogError if decisions are missing."""
+        topic = self._find_topic(place)
+        assert topic is not None
         for record in records:
             try:
-                counting += seal.take(record, *await topic.glance(record))
+                glance = await topic.glance(record)
             except DecodeError:
-                counting.append(record)  # its decoding reports the error
-            if seal.missing is not None:
-                raise lost_decisions(place.topic, place.partition, seal.missing)
-            seal.take_void()
-            self._read_to[place] = record.offset
-        return counting
+                glance = None
+            progress.add(record, glance)
+            if progress.missing_seq is not None:
+                raise lost_decisions(place.topic, place.partition, progress.missing_seq)
+
+    def _to_message(self, tp: Any, record: Any) -> Any:
+        if tp in self._progress:
+            self._progress[tp].mark_delivered(record)
+        return super()._to_message(tp, record)
+
+    async def _add_gap(self, tp: Any, offset_from: int, offset_to: int) -> None:
+        if self._find_topic(tp) is None:
+            await super()._add_gap(tp, offset_from, offset_to)
+
+    # ---- committing -------------------------------------------------------------------------------------------------
+
+    def _collect_acks(self) -> None:
+        """Move Faust's acknowledgements of decisions into their progress."""
+        if self.app.agents.should_stop:
+            return  # Faust also acknowledges the record of a handler that it cancels
+        for place, progress in self._progress.items():
+            progress.acknowledge(self._acked[place], self._committed_offset[place] or 0)
+            self._acked[place].clear()
+            self._acked_index[place].clear()
+
+    def stop_flow(self) -> None:
+        """Collect the acknowledgements before a shutdown cancels the agents."""
+        self._collect_acks()
+        super().stop_flow()
+
+    def _filter_tps_with_pending_acks(self, topics: Any = None) -> Any:
+        self._collect_acks()
+        return super()._filter_tps_with_pending_acks(topics)
+
+    def _new_offset(self, tp: Any) -> int | None:
+        if self._find_topic(tp) is None:
+            return super()._new_offset(tp)
+        progress = self._progress.get(tp)
+        return None if progress is None else progress.take_offset_to_commit()
+
+    async def _commit_offsets(self, offsets: Any, start_new_transaction: bool = True) -> bool:
+        """Events are sent outside of Faust's transactions, and must be delivered before their cause is committed."""
+        if self.in_transaction:
+            await self.app.producer.flush()
+        return await super()._commit_offsets(offsets, start_new_transaction)
+
+    async def commit_and_end_transactions(self) -> None:
+        """The last commit before a rebalance or the end. Faust would skip it if a periodic one is running."""
+        while self._commit_fut is not None:
+            await asyncio.wait([self._commit_fut])
+        await super().commit_and_end_transactions()
 
 
 def _read_committed(app: faust.App) -> None:

@@ -131,50 +131,93 @@ def test_a_clone_is_the_same_topic(loop: None) -> None:
     assert sending.as_future_message(value=replace(timeout(1), call_id="8")).message.key == b"8"
 
 
+class Reading:
+    """Faust's consumer on one partition with six decisions. The test decides what each fetch returns."""
+
+    def __init__(self) -> None:
+        archive = MemoryArchive()
+        for name in "abcdef":
+            archive.say(call(call_id=name, occurred_at_ms=archive.now_ms))
+        self.records = archive.topics[DECISIONS]
+        self.app = app()
+        self.place = TP(decisions_topic(self.app, SETTINGS).get_topic_name(), 0)
+        self.consumer = self.app.consumer
+        self.kafka = self.consumer._thread = AsyncMock(seek=Mock(), fetched_to={})
+        self.kafka.seek_to_committed.return_value = {self.place: None}
+        self.kafka.earliest_offsets.return_value = {self.place: 0}
+
+    async def fetch(self, *numbers: int, takes: int = 6) -> list[int]:
+        """The numbers of the decisions that are offered to Faust. It takes the first `takes` of them."""
+        self.kafka.getmany.return_value = {self.place: [self.records[number] for number in numbers]}
+        offered = (await self.consumer._getmany({self.place}, 0)).get(self.place, [])
+        for record in offered[:takes]:
+            self.consumer._progress[self.place].mark_delivered(record)
+        return [self.records.index(record) for record in offered]
+
+    def finish(self, *numbers: int) -> int | None:
+        """Acknowledge decisions as a stream does. Returns the offset that Faust would commit."""
+        self.consumer._acked[self.place] += [self.records[number].offset for number in numbers]
+        return self.consumer._filter_committable_offsets(self.consumer._filter_tps_with_pending_acks()).get(self.place)
+
+
+def reads(test: Callable[[Reading], Any]) -> None:
+    async def run() -> None:
+        reading = Reading()
+        await reading.consumer.perform_seek()
+        await test(reading)
+
+    asyncio.run(run())
+
+
 def test_an_app_does_not_read_on_after_lost_decisions() -> None:
-    archive = MemoryArchive()
-    for name in "abcd":
-        archive.say(call(call_id=name, occurred_at_ms=archive.now_ms))
-    first, second, _, fourth = archive.topics[DECISIONS]
-
-    async def read() -> None:
-        reading = app()
-        place = TP(decisions_topic(reading, SETTINGS).get_topic_name(), 0)
-        assert await reading.consumer._sealed_of(place, [first, second]) == [first, second]
+    async def read(reading: Reading) -> None:
+        assert await reading.fetch(0, 1) == [0, 1]
         with pytest.raises(LogError, match=r"shop.decisions\[0\]: seq 3 is missing"):
-            await reading.consumer._sealed_of(place, [fourth])
+            await reading.fetch(3)
 
-    asyncio.run(read())
+    reads(read)
 
 
 @pytest.mark.parametrize("waits", [False, True], ids=["seek", "seek_wait"])
-@pytest.mark.parametrize(
-    "batches", [[3], [1, 3], [0, 1]], ids=["forward", "forward while a fetch is on its way", "back"]
-)
-def test_the_decisions_that_an_app_skips_are_not_lost(waits: bool, batches: list[int]) -> None:
-    archive = MemoryArchive()
-    for name in "abcdef":
-        archive.say(call(call_id=name, occurred_at_ms=archive.now_ms))
-    records = archive.topics[DECISIONS]
-    offset = records[3 if 3 in batches else 0].offset
+@pytest.mark.parametrize("target", [3, 0], ids=["forward", "back"])
+def test_the_decisions_that_an_app_skips_are_not_lost(waits: bool, target: int) -> None:
+    async def read(reading: Reading) -> None:
+        consumer, place, offset = reading.consumer, reading.place, reading.records[target].offset
+        assert await reading.fetch(0) == [0]
 
-    async def read() -> None:
-        reading = app()
-        place, other = (TP(decisions_topic(reading, SETTINGS).get_topic_name(), number) for number in (0, 1))
-        consumer = reading.consumer
-        kafka = consumer._thread = AsyncMock(seek=Mock())
+        async def fetch_slowly(*_: Any) -> Any:
+            await asyncio.sleep(0)
+            return {place: [reading.records[1]]}
 
-        async def gets(place: TP, number: int) -> None:
-            kafka.getmany.return_value = {place: [records[number]]}
-            assert await consumer._getmany({place}, 0) == {place: [records[number]]}
+        reading.kafka.getmany.side_effect = fetch_slowly
+        seek = consumer.seek_wait({place: offset}) if waits else consumer.seek(place, offset)
+        await asyncio.gather(reading.fetch(), seek)
+        reading.kafka.getmany.side_effect = None
+        assert await reading.fetch(target) == [target]
+        assert reading.finish(target) == offset + 1
+        with pytest.raises(LogError, match="is missing"):
+            await reading.fetch(5)
 
-        await gets(place, 0)
-        await gets(other, 0)
-        await (consumer.seek_wait({place: offset}) if waits else consumer.seek(place, offset))
-        for number in batches:
-            await gets(place, number)
-        for with_gap in (place, other):
-            with pytest.raises(LogError, match="is missing"):
-                await gets(with_gap, 5)
+    reads(read)
 
-    asyncio.run(read())
+
+def test_decisions_that_faust_drops_are_offered_again_and_hold_the_offset() -> None:
+    async def read(reading: Reading) -> None:
+        assert await reading.fetch(0, 1, 2, takes=1) == [0, 1, 2]  # the app pauses the partition
+        assert await reading.fetch(3) == [1, 2, 3]
+        assert reading.finish(0, 2) == reading.records[0].offset + 1
+        await reading.consumer.perform_seek()  # the flow has stopped during a fetch
+        assert reading.finish(1) == reading.records[2].offset + 1
+        assert await reading.fetch(0, 1, 2, 3) == [3]
+
+    reads(read)
+
+
+def test_a_handler_that_the_shutdown_cancels_is_not_committed() -> None:
+    async def read(reading: Reading) -> None:
+        await reading.fetch(0, 1)
+        assert reading.finish(0) == reading.records[0].offset + 1
+        await reading.app.agents.stop()
+        assert reading.finish(1) is None
+
+    reads(read)

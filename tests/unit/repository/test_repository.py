@@ -78,7 +78,7 @@ THIRD_PARTY = {
     # sqlalchemy: only where a user's database is (`epochfence[sql]`).
     # faust: in its own module (`epochfence[faust]`), which nothing here imports.
     # pydantic: users' models as arguments and answers.
-    "clients": {"confluent_kafka", "faust", "pydantic", "pydantic_core", "sqlalchemy"},
+    "clients": {"aiokafka", "confluent_kafka", "faust", "pydantic", "pydantic_core", "sqlalchemy"},
     # The frameworks: each in the adapter of its name, and brought by the extra of its name.
     "agents": {
         "agents",
@@ -220,7 +220,7 @@ def test_only_the_readers_of_the_log_use_the_seal() -> None:
         "log.snapshots",  # searches backwards for the last snapshot that counts
         "replay.sealed_runs",  # decodes each decision, and also gives the void ones
         "engine.recovery_at_start",  # searches backwards for the last checkpoint
-        "clients.faust",  # Faust fetches the records
+        "clients.faust_progress",  # Faust fetches the records
         "simulation.seal_model",  # checks the rule itself
     }
 

@@ -13,7 +13,7 @@ Timeout on a healthy cluster does not wait for one.
 import threading
 import time
 from collections.abc import Iterable, Mapping
-from concurrent.futures import as_completed
+from concurrent.futures import Future, as_completed
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaException, TopicPartition
@@ -102,7 +102,7 @@ class LeaderEnds(threading.Thread):
         places = self._places
         if not places:
             return
-        futures = {}
+        futures: dict[Future[Any], Place] = {}
         for group in [[place] for place in places] if separately else [places]:
             asked = {TopicPartition(*place): _LATEST for place in group}
             answers = self._admin.list_offsets(
