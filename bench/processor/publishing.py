@@ -24,7 +24,7 @@ from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import provide_topic
 from epochfence.log.topics import PUBLISHED_DECISIONS, published_decisions_spec
 
-EVENTS = 500_000
+EVENTS = 400_000
 PUBLISHERS = {"publisher": [], "publisher with `--bodies`": ["--bodies"]}
 _LOOK_S = 0.05
 _STUCK_S = 120.0

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -206,7 +207,7 @@ def test_an_archive_stops_only_a_publisher_that_has_missed_decisions(corner):
     assert ("published 10 records" in output, "left out" in output) == (True, True)
 
 
-def test_a_topic_that_would_lose_or_confuse_decisions_is_refused(corner):
+def test_a_start_that_would_lose_or_confuse_decisions_is_refused(corner):
     topic = corner.prefix + TOPIC
     corner.admin.create_topics([NewTopic(topic, 1, config={"cleanup.policy": "compact"})])[topic].result(60)
     decide(corner, cancellations("a", 10))
@@ -214,7 +215,12 @@ def test_a_topic_that_would_lose_or_confuse_decisions_is_refused(corner):
     corner.add_partitions(TOPIC, 2)
     assert "set its cleanup.policy to delete" in once(corner, exit_code=2)
     corner.alter(TOPIC, "cleanup.policy", "delete")
-    once(corner)
+    with socket.socket() as registry:  # it does not listen
+        registry.bind(("127.0.0.1", 0))
+        config = corner.directory / "avro.toml"
+        config.write_text(f'schema_registry_url = "http://127.0.0.1:{registry.getsockname()[1]}"')
+        assert "does not answer" in once(corner, "--format", "avro", "--config", str(config), exit_code=3)
+    assert "published 10 records" in once(corner)
 
     corner.stop_all()
     corner.delete("decisions")
