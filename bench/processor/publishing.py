@@ -20,6 +20,7 @@ from bench.harness.watching import Look, second_half
 from bench.harness.workload import SMALL
 from bench.processor import throughput
 from epochfence.log.kafka.propagation import wait_until_known
+from epochfence.log.kafka.reader import high_watermarks
 from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import provide_topic
 from epochfence.log.topics import PUBLISHED_DECISIONS, published_decisions_spec
@@ -43,6 +44,7 @@ def measure(backlog: Backlog, options: list[str], directory: Path) -> Run:
     """Publish the decisions to a new topic, which is deleted afterwards. Raises SystemExit for a wrong count."""
     stage = backlog.stage
     topic = provide_topic(stage.admin, published_decisions_spec(), stage.prefix, stage.bootstrap, TopicNeeds())
+    high_watermarks(stage.admin, [topic], list(range(stage.partitions)))  # this waits for the leaders
     log = directory / "publisher.log"
     command = [sys.executable, "-m", "epochfence", "publish", "--decisions", "--no-outcomes", *options, *stage.where]
     command += ["--state", str(directory / "publisher"), "--metrics-address", ""]
