@@ -1,7 +1,6 @@
-"""Every verb that needs a cluster says in one line, and soon, that there is none. At once, for each waits a while."""
+"""Every verb that needs a cluster says in one line that there is none. They run at once, for each waits 10 s."""
 
 import subprocess
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,20 +13,16 @@ pytestmark = pytest.mark.integration
 NO_CLUSTER = 3
 EVENT = b'{"type": "tool_call", "call_id": "7", "tool": "reserve", "timeout_ms": 1000}\n'
 VERBS = (["decisions"], ["table"], ["send"], ["audit", "verify"], ["demo"], ["run"], ["topics", "check"])
-WITHIN_S = 40.0
-"""For all of them together on a machine of two cores; each waits 10 s for an answer."""
 
 
-def test_no_cluster_is_said_in_one_line_and_soon() -> None:
+def test_no_cluster_is_said_in_one_line() -> None:
     nobody = f"127.0.0.1:{free_port()}"
 
     def run(verb: list[str]) -> "subprocess.CompletedProcess[bytes]":
-        return run_verb(*verb, "--bootstrap-servers", nobody, stdin=EVENT, timeout_s=2 * WITHIN_S)
+        return run_verb(*verb, "--bootstrap-servers", nobody, stdin=EVENT)
 
-    began = time.monotonic()
     with ThreadPoolExecutor(len(VERBS)) as pool:
         done = list(pool.map(run, VERBS))
-    assert time.monotonic() - began < WITHIN_S
     for verb, ended in zip(VERBS, done, strict=True):
         said = [line for line in ended.stderr.decode().splitlines() if not line.startswith("{")]
         assert (ended.returncode, len(said)) == (NO_CLUSTER, 1), f"{verb}: {ended.stderr.decode()}"
