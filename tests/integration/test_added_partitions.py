@@ -5,8 +5,6 @@ import re
 import shlex
 from collections import Counter
 
-import pytest
-
 from epochfence.audit import open_cluster, prove
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.confluent import Partitioner
@@ -20,8 +18,6 @@ from tests.support.releases.earlier_version import EarlierProcessor, unpack_comm
 from tests.support.servers.corner import Corner
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
 
 def pay_all(settings, paid):

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import json
 
-import pytest
-
 from tests.support.processes.java_program import SCHEMAS, run
 from tests.support.servers.fenced import Fenced
-
-pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
 
 def test_a_client_in_java_opens_commits_fences_and_compensates(fenced: Fenced) -> None:

@@ -16,8 +16,6 @@ from tests.support.releases.replicas import (
 )
 from tests.support.servers.corner import Corner
 
-pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
-
 
 @pytest.fixture
 def fleet(cluster, prefix, tmp_path):

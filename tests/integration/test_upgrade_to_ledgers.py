@@ -17,8 +17,6 @@ from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of
 from tests.support.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.servers.corner import Corner
 
-pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
-
 NAMES = [f"ledger-{number}" for number in range(8)]
 OLD_VIEW = """
 import asyncio, json, sys
