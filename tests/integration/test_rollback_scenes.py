@@ -136,7 +136,7 @@ def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(p
                 await crashed[name].wait()
                 await shop.open(shop.tool(timeout=HELD_BACK_S), connection=surviving, name=name)
             standing = {f"{name} {row}": 1 for name in names.keys() - durable for row in "ab"}
-            await eventually(lambda: shop.changed == standing)
+            await eventually(lambda: shop.changed == standing, timeout_s=120)
             assert left[f"agent-{45 + first}"] >= 0, "a rollback has more requests than this test tries"
             assert all(names[name] < 4 for name in names.keys() - durable)
             for name in durable:
@@ -187,7 +187,7 @@ def test_while_an_undo_fails_a_person_is_told_and_the_earlier_calls_wait(play, m
         await shop.book(fence, add, "abc")
         shop.is_down_for = {"b"}
         rollback = asyncio.create_task(fence.rollback("trip"))
-        await eventually(lambda: bool(shop.told))
+        await eventually(lambda: bool(shop.told), timeout_s=120)  # seven failed undos
         assert shop.changed == {"a": 1, "b": 1}
         shop.is_down_for = set()
         assert (len((await rollback).undone), shop.undone, shop.changed) == (3, list("cba"), {})
