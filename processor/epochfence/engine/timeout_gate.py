@@ -4,13 +4,14 @@ A sender's open transaction hides all later records of its partition, also those
 watermark shows them. So a Timeout waits for the high watermark *as it was when the Timeout was first seen*. Later
 transactions begin above it, and a sender that always has one open cannot starve the Timeout.
 
-A frozen leader hides records too (kafka/leader_ends.py). While an end is unknown, a Timeout waits for the first high
-watermark that is known again.
+A frozen leader hides records too (kafka/leader_ends.py). If an end is out of date when a Timeout is first seen, the
+Timeout waits for the first one that is valid for that moment.
 
 The other inputs go on. Later records of `timeouts` wait too, because each input is decided in the order of its offsets.
 Nothing is stored: a waiting Timeout is an undecided input, and the partition's next owner waits for it again.
 """
 
+import math
 from bisect import bisect_right
 from collections.abc import Mapping
 from operator import attrgetter
@@ -26,9 +27,10 @@ from epochfence.wire.schemas import INPUT_TOPICS
 TIMEOUTS: Final[int] = INPUT_TOPICS.index("timeouts")
 RESULTS: Final[int] = INPUT_TOPICS.index("results")
 ANSWERS: Final[tuple[int, ...]] = (RESULTS, INPUT_TOPICS.index("compensations"))
-UNKNOWN_END: Final[int] = 1 << 60
-"""The high watermark of an input whose leader does not answer. It is above every offset."""
+_UNKNOWN_END: Final[int] = 1 << 60
+"""A barrier whose high watermark is not known yet. It is above every offset."""
 _TIMEOUTS_TO: Final = attrgetter("timeouts_to")
+_SEEN_S: Final = attrgetter("seen_s")
 
 
 class InputEnd(NamedTuple):
@@ -36,6 +38,8 @@ class InputEnd(NamedTuple):
 
     fetched_to: int
     high_watermark: int
+    valid_until_s: float = math.inf
+    """A Timeout that is first seen after this time cannot rely on the high watermark."""
 
 
 class _Barrier(NamedTuple):
@@ -44,10 +48,6 @@ class _Barrier(NamedTuple):
     timeouts_to: int
     high_watermark: int
     seen_s: float
-
-
-def _lowered(barrier: _Barrier, high_watermark: int) -> _Barrier:
-    return _Barrier(barrier.timeouts_to, min(barrier.high_watermark, high_watermark), barrier.seen_s)
 
 
 def awaited_inputs(event: Event | None) -> tuple[int, ...]:
@@ -83,11 +83,16 @@ class TimeoutGate:
         self._merge.hold_from(TIMEOUTS, None)
         self.waiting_since_s = None
         timeouts = self._merge.records(TIMEOUTS)
-        hiding = {number: end for number, end in ends.items() if end.fetched_to < end.high_watermark}
+        hiding = {
+            number: end
+            for number, end in ends.items()
+            if end.fetched_to < end.high_watermark or end.valid_until_s < now_s
+        }
         if not timeouts or not hiding:
             return 0
         for number, end in ends.items():
-            self._note_barrier(number, _Barrier(timeouts[-1].offset + 1, end.high_watermark, now_s), timeouts[0].offset)
+            self._note_barrier(number, _Barrier(timeouts[-1].offset + 1, _UNKNOWN_END, now_s), timeouts[0].offset)
+            self._settle_barriers(number, end)
         expired = 0
         for timeout in timeouts:
             since_s = self._waits_since_s(timeout, hiding) if timeout.offset > self._expired_offset else None
@@ -104,10 +109,16 @@ class TimeoutGate:
     def _note_barrier(self, number: int, barrier: _Barrier, first_undecided: int) -> None:
         barriers = self._barriers.setdefault(number, [])
         del barriers[: bisect_right(barriers, first_undecided, key=_TIMEOUTS_TO)]
-        if barriers and barriers[-1].high_watermark == UNKNOWN_END and barrier.high_watermark != UNKNOWN_END:
-            barriers[:] = [_lowered(each, barrier.high_watermark) for each in barriers]
         if not barriers or barriers[-1].timeouts_to < barrier.timeouts_to:
             barriers.append(barrier)
+
+    def _settle_barriers(self, number: int, end: InputEnd) -> None:
+        """Give this high watermark to the barriers that have none and for which it is valid."""
+        barriers = self._barriers[number]
+        index = bisect_right(barriers, end.valid_until_s, key=_SEEN_S) - 1
+        while index >= 0 and barriers[index].high_watermark == _UNKNOWN_END:
+            barriers[index] = _Barrier(barriers[index].timeouts_to, end.high_watermark, barriers[index].seen_s)
+            index -= 1
 
     def _waits_since_s(self, timeout: InputRecord, hiding: dict[int, InputEnd]) -> float | None:
         for number, end in hiding.items():

@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.engine.merge import Merge
-from epochfence.engine.timeout_gate import UNKNOWN_END, InputEnd, TimeoutGate
+from epochfence.engine.timeout_gate import InputEnd, TimeoutGate
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.questions import question_event
 from epochfence.protocol.vocabulary import Cause
@@ -84,13 +84,15 @@ def test_transactions_that_begin_after_a_timeout_do_not_hold_it():
     assert inputs.take(results=(4, 8), compensations=(1, 3)) == [30]
 
 
-def test_a_timeout_waits_for_a_silent_leader_and_then_only_for_the_first_end_that_it_reports():
+def test_a_timeout_waits_for_the_first_end_that_a_leader_has_reported_since_it_was_seen():
     inputs = Inputs()
     inputs.fetch(builders.timeout(1), 20)
-    assert inputs.take(results=(0, UNKNOWN_END)) == []
-    assert inputs.take(results=(0, 2)) == []
-    assert inputs.take(results=(1, 4)) == []
-    assert inputs.take(results=(2, 6)) == [20]
+    assert inputs.take(results=(0, 0, 4), now_s=5) == []  # the third value is the time until which the end is valid
+    inputs.fetch(builders.timeout(1), 30)
+    assert inputs.take(results=(0, 2, 6), now_s=7) == []
+    assert inputs.take(results=(2, 2, 6), now_s=8) == [20]
+    assert inputs.take(results=(2, 3, 8), now_s=9) == []
+    assert inputs.take(results=(3, 5, 9), now_s=10) == [30]
 
 
 def test_each_timeout_waits_until_its_own_bound_also_across_an_abort():

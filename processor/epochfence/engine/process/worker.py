@@ -462,9 +462,8 @@ class Worker:
         return tasks[self._first_task :] + tasks[: self._first_task]
 
     def _decide_task(self, task: PartitionTask, now_ms: int) -> int:
-        now_s = time.monotonic()
-        ends = self._leader_ends.confirm(task.number, self._fetcher.look_at_ends(task), now_s)
-        if expired := task.timeout_gate.update(ends, now_s, self._max_timeout_wait_s):
+        ends = self._leader_ends.confirm(task.number, self._fetcher.look_at_ends(task))
+        if expired := task.timeout_gate.update(ends, time.monotonic(), self._max_timeout_wait_s):
             self._metrics.expired_timeout_waits += expired
             log.error(
                 "timeouts stop waiting for an open transaction or a leader", partition=task.number, timeouts=expired
