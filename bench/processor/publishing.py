@@ -94,8 +94,11 @@ def section(rounds: int, few: bool) -> str:
         *([name, *map(figure, zip(*runs, strict=True))] for name, runs in published.items()),
     ]
     ratio = figure(run.per_s / rate for run, rate in zip(published["publisher"], rates, strict=True))
+    busy = [run.busy_share for run in decided]
+    notes = [f"{count(rounds, 'round')} of {backlog.events:,} events, published as JSON."]
+    if machine.was_quiet(busy):
+        notes.append(f"The publisher has {cell(ratio)} times the worker's rate.")
+    else:
+        rows = [[name, None, *others] for name, _, *others in rows]
     head = ["program", "decisions/s", "CPU µs/decision", "MB in the middle", "MB at the end"]
-    return (
-        f"{table(head, rows)}\n{count(rounds, 'round')} of {backlog.events:,} events, published as JSON. The publisher "
-        f"has {cell(ratio)} of the worker's rate. {machine.conditions([run.busy_share for run in decided])}"
-    )
+    return f"{table(head, rows)}\n{' '.join(notes)} {machine.conditions(busy)}"
