@@ -63,7 +63,8 @@ def resolve(
     """Resolve escalated calls (`needs a person`): retry the undo, or record that the effect is gone or stays.
 
     With CALL_ID, it dispatches the undo and returns without waiting for it. Otherwise it lists the escalated calls that
-    fit, and prints a command for just those. That waits for the undos, and times out after 10 seconds of silence.
+    fit, and prints a command for just those. That waits for the undos, until none has ended for 10 seconds, or up to a
+    minute for many calls.
 
     --since and --until look at the time when the last epoch of a call began, or when its late success arrived.
 

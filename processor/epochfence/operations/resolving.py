@@ -20,6 +20,10 @@ from epochfence.stories.closings import describe_closing
 
 _NAMED_TOOLS = 8
 _CLOSED_AT_ONCE = 100
+_MIN_SILENCE_MS = 10_000
+_MAX_SILENCE_MS = 60_000
+_SILENCE_PER_CALL_MS = 100
+"""An agent prepares the undos of a redrive side by side, so with many calls even the first answer comes later."""
 
 OnDecision = Callable[[CommittedDecision], None]
 
@@ -154,7 +158,8 @@ class Resolver:
 
     def _each(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
         if self._resolution is Resolution.UNDO_AGAIN:
-            return self._operator.compensate_all_again(record.call_id for record in records)
+            silence_ms = min(max(len(records) * _SILENCE_PER_CALL_MS, _MIN_SILENCE_MS), _MAX_SILENCE_MS)
+            return self._operator.compensate_all_again([record.call_id for record in records], silence_ms=silence_ms)
         return self._close_all(records)
 
     async def _close_all(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
