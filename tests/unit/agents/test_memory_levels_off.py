@@ -48,9 +48,8 @@ async def test_no_structure_grows_past_the_retention(shop, small_caches, tmp_pat
             censuses.append(take_census([caller, restarted_bystander], without=[workload, shop.cluster, censuses]))
 
     first, second, third = censuses
-    grown = {
-        owner: (first[owner], second[owner], now) for owner, now in third.items() if first[owner] < second[owner] < now
-    }
+    owners = [owner for owner in third if not owner.startswith("_Workers.")]  # idle threads end in real time
+    grown = {owner: third[owner] - first[owner] for owner in owners if first[owner] < second[owner] < third[owner]}
     assert grown == {}
     assert workload.wrong_orders() == []
     assert all(workload.counts[what] for what in ("alerts", "all-clears", "failed undos", "rollbacks"))
