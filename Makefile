@@ -182,7 +182,7 @@ chaos-mutants: setup ## Check that the oracle of `make chaos` catches injected b
 chaos-backlog: compiled ## Drain a large backlog and measure memory (EVENTS=10000000)
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos.backlog --write --events $(or $(EVENTS),10000000)
 
-soak: setup ## Check that an agent's memory levels off over a million calls with faults: an hour (CALLS=300000, KAFKA=HOST:PORT)
+soak: setup ## Check that an agent's memory levels off over a million calls with faults: an hour (CALLS=1000000, KAFKA=HOST:PORT)
 	@$(BIN)/python -m tests.support.soak $(if $(CALLS),--calls $(CALLS)) $(if $(KAFKA),--kafka $(KAFKA))
 
 lint: setup ## Run the linter, and check the formatting

@@ -69,7 +69,9 @@ async def soak(settings: Settings, options: argparse.Namespace) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.soak", description=__doc__)
-    parser.add_argument("--calls", type=int, default=1_000_000, help="the caches need some 200,000 to fill")
+    parser.add_argument(
+        "--calls", type=int, default=1_000_000, help="a run must be twice as long as the caches need to fill"
+    )
     parser.add_argument("--at-once", type=int, default=200, help="conversations at a time")
     parser.add_argument("--retention-ms", type=int, default=120_000)
     parser.add_argument("--kafka", metavar="HOST:PORT", help="a broker for temporary topics. Default: a temporary file")
