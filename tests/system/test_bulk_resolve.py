@@ -113,6 +113,28 @@ def test_the_printed_command_touches_only_the_reviewed_calls(open_shop):
     run(scenario)
 
 
+def test_a_file_selects_calls_by_their_ids_and_uuids(open_shop, tmp_path):
+    async def scenario():
+        async with open_shop() as shop:
+            for call_id, error in (
+                ("by id", "OSError\nfull"),
+                ("by uuid", "OSError\nfull"),
+                ("other", "OSError\ndown"),
+            ):
+                await shop.escalate(call_id, error)
+            uuid = json.loads(shop.run("audit", "find", "by uuid", "--json")[0])["uuid"]
+            ids = tmp_path / "delivered.txt"
+            ids.write_text(f"by id \r\n\r\n{uuid.upper()}\r\ntypo\r\n", encoding="utf-16")
+
+            assert "2 with --tool charge --cause undo-failed-OSError." in shop.run("resolve", "--tool", "charge")[0]
+            listed = shop.run("resolve", "--ids", str(ids), "--keep")[0]
+            assert "lines of --ids that name no selected call: 1, such as typo" in listed
+            assert run_verb(*shlex.split(listed.splitlines()[-1])[1:]).returncode == 0
+            assert shop.find("kept") == {"by id", "by uuid"}
+
+    run(scenario)
+
+
 def test_a_late_success_after_the_listing_is_not_closed_unseen(open_shop):
     async def scenario():
         async with open_shop() as shop:

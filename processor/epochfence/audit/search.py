@@ -64,7 +64,7 @@ def find(
     are left out, unless `anywhere` is set. Raises UsageError for a text that is too long or a tool that the log does
     not know, and the errors of `read_decisions`.
     """
-    uuid = _as_call_uuid(text)
+    uuid = as_call_uuid(text)
     by_uuid = [] if uuid is None else list(_marks_by_uuid(archive, uuid, within))
     with Overview() as overview:
         if text:
@@ -148,7 +148,7 @@ def _marks(archive: Archive, text: _Text, within: TimeRange) -> Iterator[tuple[s
                         yield event.call_id, timestamp_ms, text.is_word_in(said)
 
 
-def _as_call_uuid(text: str) -> str | None:
+def as_call_uuid(text: str) -> str | None:
     """The text as a dashed UUID in lower case, if it can be that of a call. Backends print UUIDs in many forms."""
     try:
         uuid = UUID(text.lower())

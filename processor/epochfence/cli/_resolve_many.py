@@ -4,6 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import typer
@@ -16,13 +17,14 @@ from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
 from epochfence.clients.reading.epoch_table import CallInTable
+from epochfence.console.groups import group_escalated
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.operations.call_selection import CallFilter, EscalatedCall, Selection, select_calls
 from epochfence.operations.resolving import Resolution, ResolvedCalls, Resolver, require_one_tool, user_name
 from epochfence.settings import Settings
 from epochfence.stories import State
-from epochfence.stories.causes import cause_key
+from epochfence.stories.causes import cause_text
 from epochfence.stories.commands import shell_word, tool_option
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision
@@ -31,7 +33,7 @@ _SHOWN = 50
 _PROGRESS_EVERY_S = 2.0
 _WITH_APPLY = {
     Resolution.UNDO_AGAIN: "retries their undos",
-    Resolution.DONE: "records that you have undone them",
+    Resolution.DONE: "records that none of them has an effect any more",
     Resolution.KEEP: "records that their effects stay",
 }
 _FLAGS = {Resolution.UNDO_AGAIN: "", Resolution.DONE: "--done", Resolution.KEEP: "--keep"}
@@ -45,6 +47,7 @@ class Request(NamedTuple):
     as_json: bool
     bootstrap_servers: str | None
     prefix: str | None
+    ids_file: Path | None
 
 
 def print_decision(as_json: bool, committed: CommittedDecision) -> None:
@@ -109,6 +112,9 @@ def _explain_omissions(selection: Selection) -> Iterator[str]:
             f"left out, because the undo is still under way: {selection.being_undone:,}. "
             "`epochfence audit find --outcome being-undone` lists such calls"
         )
+    if selection.unmatched_ids:
+        first = printable(selection.unmatched_ids[0][:300])
+        yield f"lines of --ids that name no selected call: {len(selection.unmatched_ids):,}, such as {first}"
     if selection.unreviewed:
         yield f"left out, because escalated or changed after the review: {selection.unreviewed:,}. Repeat the dry run"
     if selection.missing:
@@ -152,6 +158,7 @@ def _format_command(request: Request, wanted: CallFilter, token: str) -> str:
     """The command for the listed calls. Its times are absolute, because `--since 2h` would mean another time later."""
     values = {
         "--cause": wanted.cause,
+        "--ids": request.ids_file,
         "--since": wanted.within.since_ms,
         "--until": wanted.within.until_ms,
         "--reviewed": token,
@@ -199,8 +206,9 @@ def _print_calls(lines: Lines, calls: list[EscalatedCall], resolution: Resolutio
         lines.row(call_cells(CallInTable(call.partition, call.record)))
     if len(calls) > _SHOWN:
         lines.text(f"and {len(calls) - _SHOWN:,} more (--json has all)")
-    causes = Counter(cause_key(call.story) for call in calls)
-    lines.text(f"by --cause: {', '.join(f'{cause} {count:,}' for cause, count in causes.most_common())}")
+    for group in group_escalated([call.story for call in calls])[:_SHOWN]:
+        options = f"{tool_option(group.tool)} --cause {group.key}"
+        lines.text(printable(f"{group.calls:,} with {options}, such as: {cause_text(group.oldest)}"))
     flagged = sum(not call.record.may_stand for call in calls)
     if flagged:
         lines.text(only_flagged(flagged))

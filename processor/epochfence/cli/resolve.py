@@ -1,6 +1,7 @@
 """`epochfence resolve`: closes calls whose effect may still stand: undo again, undone by hand, or kept."""
 
 import asyncio
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -23,6 +24,7 @@ from epochfence.operations.resolving import Resolution, Resolver, explain_overta
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
 from epochfence.stories.commands import command
+from epochfence.text.input import read_file
 from epochfence.text.printable import printable
 
 
@@ -59,6 +61,10 @@ def resolve(
     reviewed: Annotated[
         str | None, typer.Option(metavar="TOKEN", help="Only the calls of the dry run that has printed this token.")
     ] = None,
+    ids_file: Annotated[
+        Path | None,
+        typer.Option("--ids", metavar="FILE", help="Only the calls in this file: a call id or UUID per line."),
+    ] = None,
 ) -> None:
     """Resolve escalated calls (`needs a person`): retry the undo, or record that the effect is gone or stays.
 
@@ -79,13 +85,13 @@ def resolve(
     - 3: with CALL_ID, no decision came in time. It may still come: repeat the command.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    wanted = CallFilter(tool, time_range(since, until), cause)
+    wanted = CallFilter(tool, time_range(since, until), cause, None if ids_file is None else _read_ids(ids_file))
     has_filter = wanted != CallFilter(None, TimeRange(), None)
     if call_id is None and not has_filter:
-        raise UsageError("name a call, or choose calls by --tool, --cause, --since or --until")
+        raise UsageError("name a call, or choose calls by --tool, --cause, --ids, --since or --until")
     if call_id is not None and (has_filter or reviewed is not None):
         raise UsageError(
-            "--tool, --cause, --since, --until and --reviewed choose calls: leave them out if you name one"
+            "--tool, --cause, --ids, --since, --until and --reviewed choose calls: leave them out if you name one"
         )
     if done and keep:
         raise UsageError("--done says that the effect is gone, and --keep that it stays: give one of them")
@@ -95,11 +101,18 @@ def resolve(
     configure_logs()
     if settings.log is not None:
         LogFile(path_of(settings.log)).close()  # refuses a wrong path, where a connection would create an empty log
-    request = Request(resolution, note or "", as_json, bootstrap_servers, prefix)
+    request = Request(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file)
     if call_id is None:
         asyncio.run(resolve_many(settings, request, wanted, reviewed, apply=apply))
     else:
         asyncio.run(_resolve_one(settings, request, call_id))
+
+
+def _read_ids(path: Path) -> tuple[str, ...]:
+    ids = {line.strip() for line in read_file(path).split("\n")} - {""}
+    if not ids:
+        raise UsageError(f"--ids {path} is empty: write one call id or UUID per line")
+    return tuple(sorted(ids))
 
 
 def _resolution(*, done: bool, keep: bool) -> Resolution:

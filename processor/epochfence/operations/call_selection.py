@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from epochfence.audit.archive import Archive
 from epochfence.audit.escalated_calls import CallsNeedingAPerson
+from epochfence.audit.search import as_call_uuid
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import UsageError
@@ -30,6 +31,8 @@ class CallFilter(NamedTuple):
     tool: str | None
     within: TimeRange
     cause: str | None
+    ids: tuple[str, ...] | None = None
+    """Call ids and UUIDs, sorted."""
 
 
 class EscalatedCall(NamedTuple):
@@ -54,6 +57,8 @@ class Selection(NamedTuple):
     token: str
     being_undone: int
     """Calls of the tool and time whose effect may stand, and that are not escalated."""
+    unmatched_ids: Sequence[str] = ()
+    """The filter's ids that name no selected call."""
     unreviewed: int = 0
     """Calls that were escalated or have changed after the review."""
     missing: int = 0
@@ -75,11 +80,14 @@ def select_calls(
     review = None if token is None else _parse_token(token, archive, wanted)
     escalated = _find_escalated(archive, standing)
     calls = [call for call in escalated if wanted.cause is None or has_cause(call.story, wanted.cause)]
+    unmatched_ids = []
+    if wanted.ids is not None:
+        calls, unmatched_ids = _keep_named(calls, wanted.ids)
     seqs = [0] * archive.facts.partition_count
     for call in escalated:
         seqs[call.partition] = max(seqs[call.partition], call.seq)
     selection = Selection(
-        calls, _format_token(_Review(len(calls), seqs), archive, wanted), len(standing) - len(escalated)
+        calls, _format_token(_Review(len(calls), seqs), archive, wanted), len(standing) - len(escalated), unmatched_ids
     )
     if review is None:
         return selection
@@ -100,6 +108,19 @@ def _find_escalated(archive: Archive, standing: Sequence[CallRecord]) -> list[Es
         for record in standing
         if (story := stories.get(record.call_id)) is not None
     ]
+
+
+def _keep_named(calls: list[EscalatedCall], ids: Sequence[str]) -> tuple[list[EscalatedCall], list[str]]:
+    """The calls that the ids name, and the ids that name none. A backend may print a UUID in another form."""
+    matched = set[str]()
+    forms = {form: text for text in ids for form in (text, as_call_uuid(text)) if form is not None}
+    named = []
+    for call in calls:
+        texts = {forms[name] for name in (call.record.call_id, call.story.call_id, call.story.uuid) if name in forms}
+        if texts:
+            named.append(call)
+            matched |= texts
+    return named, [text for text in ids if text not in matched]
 
 
 def _keep_reviewed(
@@ -126,7 +147,7 @@ def _list_facts(story: Story) -> tuple[object, ...]:
 
 def _format_token(review: _Review, archive: Archive, wanted: CallFilter) -> str:
     start = f"{review.calls}-{'.'.join(f'{seq:x}' for seq in review.seqs)}"
-    signed = start, archive.facts.decisions_topic_id, wanted.tool, *wanted.within, wanted.cause
+    signed = start, archive.facts.decisions_topic_id, wanted.tool, *wanted.within, wanted.cause, wanted.ids
     return f"{start}-{sha256(ascii(signed).encode()).hexdigest()[:6]}"
 
 
@@ -136,6 +157,6 @@ def _parse_token(token: str, archive: Archive, wanted: CallFilter) -> _Review:
         if _format_token(review, archive, wanted) == token:
             return review
     raise UsageError(
-        "--reviewed does not fit this log, --tool, --cause, --since and --until. Nothing was changed: "
+        "--reviewed does not fit this log, --tool, --cause, --ids, --since and --until. Nothing was changed: "
         "run the command without --reviewed and --apply, and copy the command that it prints"
     )

@@ -21,7 +21,8 @@ import structlog
 from epochfence.agents import Fence, NotDone, fenced
 from epochfence.call_view import CallView, State
 from epochfence.call_view.states import state_of_record
-from epochfence.clients import MemoryJournal, NotCompensated
+from epochfence.calls.tools import PersonNeeded
+from epochfence.clients import MemoryJournal
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.closings import Closer
@@ -153,7 +154,7 @@ class _Outage:
             self._has_parcel = False
         elif self._case.tool == "refusing":
             self._was_refused_since_answer = self._view().tool_outcome is Outcome.SUCCESS
-            raise NotCompensated("the depot is closed")
+            raise PersonNeeded("the depot is closed")
         else:
             raise ConnectionError("503")
 
