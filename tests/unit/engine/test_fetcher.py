@@ -10,6 +10,7 @@ from epochfence.engine.kafka import fetching
 from epochfence.engine.kafka.fetching import Fetcher, can_be_read
 from epochfence.engine.process.worker import Halts, Worker
 from epochfence.engine.task import PartitionTask, TaskState
+from epochfence.engine.timeout_gate import InputEnd
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.running_hash import RunningChain
@@ -89,7 +90,7 @@ def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_f
     task.merge.records(results).clear()
     for reported, believed in ((2, 2), (9, 9), (-1, 9), (1, 9)):
         inbox.get_watermark_offsets = lambda *_, end=reported, **__: (0, end)
-        assert fetcher.look_at_ends(task)[results] == (1, believed)
+        assert fetcher.look_at_ends(task)[results] == InputEnd(1, believed)
 
 
 def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> None:
