@@ -165,6 +165,7 @@ def _expected() -> Ratios:
 def _write(tried: list[Ratios]) -> None:
     names = sorted(set.intersection(*map(set, tried)))
     medians = {name: round(statistics.median(found[name] for found in tried), 2) for name in names}
+    medians.pop("framing rate", None)  # it is a requirement, not a baseline
     EXPECTED.write_text(json.dumps(_expected() | medians, indent=2, sort_keys=True) + "\n")
 
 

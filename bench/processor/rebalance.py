@@ -1,8 +1,9 @@
 """How long partitions get no decision when a second process joins, is stopped, or is killed.
 
 All programs begin with the same table, and have the same session timeout and transaction timeout. Kafka Streams also
-has the processor's heartbeat interval. A process is killed between two transactions, because an open one makes each
-program wait for the broker's timer, which adds up to ten seconds by chance.
+has the processor's heartbeat interval. A process is killed while it has no uncommitted decisions, because an open
+transaction makes each program wait for the broker's timer, which adds up to ten seconds by chance. A transaction that
+has only sent its offsets is not seen.
 
     python -m bench rebalance
 """
@@ -104,7 +105,7 @@ def measure(program: Program, call_ids: Mapping[int, str], directory: Path, roun
                     time.sleep(_LONGEST_HEARTBEAT_S * (number + 0.5) / rounds)
                     probe.take_stalls_s()
                     if event == _KILL:
-                        _kill_between_transactions(guest, stage)
+                        _kill_without_open_decisions(guest, stage)
                     else:
                         os.kill(guest.pids[0], signal.SIGTERM)
                     left = _wait_for_owners(probe, stage, staying)
@@ -145,7 +146,7 @@ def _wait_until_idle(process: Running) -> None:
     _wait_until(is_idle, process)
 
 
-def _kill_between_transactions(process: Running, stage: Stage) -> None:
+def _kill_without_open_decisions(process: Running, stage: Stage) -> None:
     def freeze_unless_open() -> bool:
         os.kill(process.pids[0], signal.SIGSTOP)
         time.sleep(_LOOK_S / 5)  # for the requests that are on their way
