@@ -1,8 +1,11 @@
 """Prints the stories of calls, for `audit find`, `audit conversation` and `audit timeline`."""
 
 import json
+import sys
 from collections.abc import Iterable, Iterator
+from shutil import get_terminal_size
 
+from rich.cells import cell_len
 from rich.text import Text
 
 from epochfence.audit.render.sections import FieldKind, story_fields
@@ -52,4 +55,9 @@ def step_lines(story: Story) -> Iterator[Text]:
 
 
 def _fact(name: str, text: str) -> Text:
-    return to_copy(f"  {name:<{_NAME_CELLS}}{printable(text)}")
+    """Users copy these values, so one moves below its name if that keeps the terminal from wrapping it."""
+    beside = f"  {name:<{_NAME_CELLS}}{printable(text)}"
+    below = f"    {printable(text)}"
+    if sys.stdout.isatty() and cell_len(below) <= get_terminal_size().columns < cell_len(beside):
+        return to_copy(f"  {name}\n{below}")
+    return to_copy(beside)

@@ -80,7 +80,7 @@ def select_calls(
     review = None if token is None else _parse_token(token, archive, wanted)
     escalated = _find_escalated(archive, standing)
     calls = [call for call in escalated if wanted.cause is None or has_cause(call.story, wanted.cause)]
-    unmatched_ids = []
+    unmatched_ids: list[str] = []
     if wanted.ids is not None:
         calls, unmatched_ids = _keep_named(calls, wanted.ids)
     seqs = [0] * archive.facts.partition_count
