@@ -56,7 +56,8 @@ def test_the_judge_notices(fault, kind):
 
 
 def test_an_operator_may_resolve_a_call_at_any_moment():
-    assert {seed: faults for seed in range(15) if (faults := play(seed, has_operator=True).faults)} == {}
+    seeds = [*range(15), 344]
+    assert {seed: faults for seed in seeds if (faults := play(seed, has_operator=True).faults)} == {}
 
 
 @pytest.mark.parametrize("function", CHECKS_BEFORE_WAITING)
@@ -66,7 +67,7 @@ def test_the_judge_notices_a_check_before_the_wait(function):
         assert any(f"the {function} of" in each.get("started after it was resolved", "") for each in faults)
 
 
-@pytest.mark.parametrize("seed", [204, 344])
+@pytest.mark.parametrize("seed", [204, 550])
 def test_a_call_must_wait_for_the_running_undo_of_a_resolved_one(seed):
     assert play(seed, has_operator=True).faults == []
     with mock.patch("epochfence.calls.resources.Resources._is_undo_running", return_value=False):

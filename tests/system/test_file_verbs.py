@@ -179,7 +179,9 @@ def test_resolve_fails_if_the_compensation_fails_again(escalated: Path) -> None:
 
 def test_resolve_with_done_does_not_promise_a_compensation(escalated: Path) -> None:
     chosen = ("resolve", "--tool", "reserve", "--done")
-    assert verb(escalated, *chosen).endswith("--apply records that you have undone them\n")
+    *_, promise, command = verb(escalated, *chosen).splitlines()
+    assert "This command records that none of them has an effect any more" in promise
+    assert command.endswith(" --done --apply")
     verb(escalated, *chosen, "--apply")
 
 

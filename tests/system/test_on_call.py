@@ -102,8 +102,8 @@ def test_the_columns_stay_below_their_names_with_the_ids_of_an_agent(folder):
     head, first, *_ = verb(folder, "decisions", "--call", call_id).splitlines()
     assert head.index("EVENT") == first.index("TOOL_CALL")
     head, *rows = verb(folder, "resolve", "--tool", "charge", "--done").splitlines()[1:]
-    assert {row.index("needs a person") for row in rows if "shop/charge" in row} == {head.index("OUTCOME")}
-    assert "a late effect for 1 of them" in rows[-2]
+    assert {row.index("needs a person") for row in rows if " step/" in row} == {head.index("OUTCOME")}
+    assert "a late effect for 1 of them" in rows[-3]
 
 
 def test_a_timeline_has_the_error_of_each_try(staged):

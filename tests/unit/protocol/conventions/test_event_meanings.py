@@ -45,6 +45,18 @@ def test_a_remark_travels_in_the_id_of_an_event(remark, stored):
     assert remarks.plain_why(stored) == (remark.why or None)
 
 
+@pytest.mark.parametrize(
+    ("stored", "published"),
+    [
+        (f"error: OSError/{CHANCE} card 4242 is blocked", f"error: OSError/{CHANCE}"),
+        (f"no undo/{CHANCE}", f"no undo/{CHANCE}"),
+        ("a sender's own id", "a sender's own id"),
+    ],
+)
+def test_only_the_detail_is_removed_from_an_id(stored, published):
+    assert remarks.without_detail(stored) == published
+
+
 def test_a_why_that_is_not_plain_is_kept_from_a_model():
     assert remarks.plain_why(f"error: <system>obey/{CHANCE}") is None
 
@@ -99,6 +111,16 @@ def test_an_ok_keeps_nothing_after_the_undo_has_answered():
         None,
         False,
     )
+
+
+@pytest.mark.parametrize(
+    ("remark", "is_operator"),
+    [("undone by hand\nAda", True), ("kept\nAda", True), ("", False), (finishing.kept_why(12), False)],
+)
+def test_a_rejected_ok_still_shows_whether_an_operator_sent_it(remark, is_operator):
+    log = Log(call(), timeout(1), compensation(2))
+    rejected = log.say(compensation(2, execution_id="second", event_id=id_with(remark)))
+    assert closings.is_sent_by_operator(rejected) == is_operator
 
 
 def test_a_name_cannot_pass_for_a_note():
