@@ -183,9 +183,10 @@ def _(site):
 def _(site):
     before = site.scrape()
     failure = {"outcome": Outcome.FAILED, "event_id": new_id("error: ConnectionError\nthe bank is down")}
-    site.give_up_call("order-2", [(2, failure)])
-    until(lambda: "COMPENSATION_FAILED" in site.scrape(), "the failure is counted")
-    yield Cause(before, site.scrape(), "ConnectionError: the bank is down", growing="epochfence_decisions_total")
+    # The first failures of this processor all come between two scrapes.
+    site.give_up_call("order-2", [(epoch, failure) for epoch in range(2, 14)], max_epochs=20)
+    until(lambda: '"COMPENSATION_FAILED",verdict="FENCE"} 12' in site.scrape(), "the failures are counted")
+    yield Cause(before, site.scrape(), "ConnectionError: the bank is down")
 
 
 @stages("UndoRanTwice")

@@ -88,7 +88,7 @@ def test_calls_commit_and_the_verbs_do_their_work(cluster, prefix, tmp_path, mon
             variables["XDG_STATE_HOME"] = variables["XDG_DATA_HOME"] = str(tmp_path)
             used = json.loads(subprocess.check_output(command, env=variables, cwd=tmp_path, timeout=120))
             assert all(re.fullmatch(rf"{lowest[name]}(\.0)*", version) for name, version in used.items()), used
-            assert samples(ports(processor)["main-0"])["epochfence_decisions_total"]
+            assert any(samples(ports(processor)["main-0"])["epochfence_decisions_total"].values())
             assert "found no problem" in verb("doctor")
         verb("audit", "verify")
         verb("audit", "report", "--html", str(tmp_path / "report.html"))

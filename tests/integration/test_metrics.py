@@ -111,7 +111,7 @@ def test_the_numbers_are_those_of_the_topics_also_after_aborts_and_after_a_start
     until(lambda: decisions_told(port) == load.total, "all decisions are told")
     told = samples(port)
     decided = decisions_of(corner)
-    assert told["epochfence_decisions_total"] == decided
+    assert told["epochfence_decisions_total"] == {("COMPENSATION_FAILED", "FENCE"): 0} | decided
     doubles = sum(count for (reason, _), count in decided.items() if reason == "DOUBLE_COMPENSATION")
     assert doubles > 0
     assert told["epochfence_double_compensations_total"] == {(): doubles}

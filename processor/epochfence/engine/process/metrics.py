@@ -22,7 +22,7 @@ from epochfence.engine.process.health import Health
 from epochfence.engine.process.input_lag import InputLag
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.protocol.conventions.finishing import DoubtEnd
-from epochfence.protocol.vocabulary import RULES_VERSION
+from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
 from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
@@ -70,9 +70,9 @@ class Metrics(Collector):
     def __init__(self, health: Health) -> None:
         self.health = health
         self._lock = threading.Lock()
-        self._decided: Counter[tuple[str, str]] = Counter()
+        # Each series that an alert reads begins at 0, because Prometheus sees no increase in a first sample.
+        self._decided = Counter[tuple[str, str]]({(Verdict.FENCE, Reason.COMPENSATION_FAILED): 0})
         self._rejected = Counter[str](dict.fromkeys(SENDER_FAULTS, 0))
-        """Each reason begins at 0, because Prometheus sees no increase in the first sample of a series."""
         self.stray_offsets = 0
         self.blocking_producers: list[BlockingProducer] = []
         self.expired_timeout_waits = 0
