@@ -1,4 +1,4 @@
-"""The broker and the database that this suite runs on, and a corner of each for each test."""
+"""The broker and the database that this suite runs on, and a sandbox of each for each test."""
 
 import signal
 from collections.abc import Iterator

@@ -15,7 +15,7 @@ from tests.support.logs.written_log import where
 from tests.support.markdown import section
 from tests.support.processes.verbs import ROOT, run_verb, start_verb
 from tests.support.releases.earlier_version import EarlierProcessor, unpack_commit
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import until
 
@@ -33,28 +33,28 @@ def pay_all(settings, paid):
 
 
 def test_a_log_without_decisions_keeps_the_count_that_it_was_created_with(cluster, prefix, tmp_path):
-    corner = Corner(cluster, prefix, tmp_path, partitions=1).apply()
+    sandbox = Sandbox(cluster, prefix, tmp_path, partitions=1).apply()
     for name in (*CALL_TOPICS, "schemas"):
-        corner.add_partitions(name, 2)
-    assert Partitioner(load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=prefix)).partition_count == 1
-    assert check_topics(corner.admin, corner.reader_config, prefix) == []
+        sandbox.add_partitions(name, 2)
+    assert Partitioner(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)).partition_count == 1
+    assert check_topics(sandbox.admin, sandbox.reader_config, prefix) == []
 
 
 def test_an_old_log_grows_unevenly_and_then_moves_to_more_partitions(cluster, prefix, tmp_path):
     paid = Counter()
     settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
-    with Corner(cluster, prefix, tmp_path).apply() as corner:
-        corner.delete("schemas")  # with the pin, which 0.4.0 did not write
-        create_topic(corner.admin, prefix + "schemas", config=load_topic_specs()["schemas"].topic_config(1))
-        old = corner.see_to(EarlierProcessor(cluster, prefix, tmp_path, cwd=tmp_path, parent=True))
+    with Sandbox(cluster, prefix, tmp_path).apply() as sandbox:
+        sandbox.delete("schemas")  # with the pin, which 0.4.0 did not write
+        create_topic(sandbox.admin, prefix + "schemas", config=load_topic_specs()["schemas"].topic_config(1))
+        old = sandbox.see_to(EarlierProcessor(cluster, prefix, tmp_path, cwd=tmp_path, parent=True))
         old.package = unpack_commit("fecc13e", tmp_path / "old")
         old.start()
         old.wait_ready()
         pay_all(settings, paid)
         assert old.stop() == 0
         for name, count in zip(CALL_TOPICS, (5, 8, 7, 5, 6, 6), strict=True):
-            corner.add_partitions(name, count)
-        processors = [corner.processor(slot=slot) for slot in ("blue", "green")]
+            sandbox.add_partitions(name, count)
+        processors = [sandbox.processor(slot=slot) for slot in ("blue", "green")]
         for processor in processors:
             processor.start()
         until(lambda: sorted(each.readies()[-1:] for each in processors) == [[[0, 1, 2]], [[3]]], "both decide", 90)
@@ -70,7 +70,7 @@ def test_an_old_log_grows_unevenly_and_then_moves_to_more_partitions(cluster, pr
         line.replace("epochfence2.", f"{prefix}2.").replace("epochfence.", prefix)
         for line in re.findall(r"`epochfence (.*?)`", steps)
     ]
-    create, run, *drain = ([*shlex.split(line), "--bootstrap-servers", corner.bootstrap] for line in lines)
+    create, run, *drain = ([*shlex.split(line), "--bootstrap-servers", sandbox.bootstrap] for line in lines)
     assert run_verb(*create).returncode == 0
     with start_verb(*run) as processor:
         try:

@@ -57,6 +57,6 @@ def test_on_a_log_in_a_file(framework: str, kill: str, tmp_path: Path) -> None:
 @pytest.mark.cold_start  # the second process must find the call with another hash seed
 @each_framework
 def test_on_a_broker(fenced: Fenced, framework: str, tmp_path: Path) -> None:
-    log = f"{fenced.corner.bootstrap}#{fenced.corner.prefix}"
+    log = f"{fenced.sandbox.bootstrap}#{fenced.sandbox.prefix}"
     killed_and_resumed(framework, tmp_path, log, "inside")
-    fenced.corner.check()
+    fenced.sandbox.check()

@@ -25,7 +25,7 @@ from tests.support.processes.alert_rules import RULES, assert_alerts, program
 from tests.support.processes.status import get, samples
 from tests.support.processes.verbs import command_line, environment
 from tests.support.servers.cluster import forget, free_port_pair, unique_prefix
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -48,15 +48,15 @@ class Cause(NamedTuple):
 class Site:
     """One log with a processor, which all stagings share. Each leaves it fit for the others."""
 
-    def __init__(self, corner):
-        self.corner = corner
+    def __init__(self, sandbox):
+        self.sandbox = sandbox
         self.port = free_port_pair()
         self.ports = {"epochfence": self.port, "epochfence-publisher": self.port + 1, "epochfence-agents": 0}
-        self.processor = corner.held_processor("fetched")
-        self.settings = load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=corner.prefix)
+        self.processor = sandbox.held_processor("fetched")
+        self.settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix)
         self.variables = environment() | {
-            "EPOCHFENCE_BOOTSTRAP_SERVERS": corner.bootstrap,
-            "EPOCHFENCE_TOPIC_PREFIX": corner.prefix,
+            "EPOCHFENCE_BOOTSTRAP_SERVERS": sandbox.bootstrap,
+            "EPOCHFENCE_TOPIC_PREFIX": sandbox.prefix,
         }
 
     def start(self, processor=None):
@@ -79,7 +79,7 @@ class Site:
 
     def open_call(self, call_id, **terms):
         """Returns its incarnation."""
-        return self.corner.send(builders.call(call_id=call_id, occurred_at_ms=2**50, **terms))
+        return self.sandbox.send(builders.call(call_id=call_id, occurred_at_ms=2**50, **terms))
 
     def give_up_call(self, call_id, answers, **terms):
         """`answers`: the epoch and the other fields of each Compensation."""
@@ -87,16 +87,16 @@ class Site:
         events = [builders.timeout(1, **ids), *(builders.compensation(epoch, **ids, **more) for epoch, more in answers)]
         for count, event in enumerate(events, 1):
             until(lambda count=count: self._count_decisions(call_id) >= count, "the call's last event is decided")
-            self.corner.send(event)
+            self.sandbox.send(event)
 
     def _count_decisions(self, call_id):
-        return sum(record.key == call_id.encode() for records in self.corner.read("decisions") for record in records)
+        return sum(record.key == call_id.encode() for records in self.sandbox.read("decisions") for record in records)
 
     @contextmanager
     def open_transaction(self, topic):
-        sender = self.corner.transactional("mailer")
+        sender = self.sandbox.transactional("mailer")
         sender.begin_transaction()
-        sender.produce(self.corner.prefix + topic, b"never committed", b"mail", 0)
+        sender.produce(self.sandbox.prefix + topic, b"never committed", b"mail", 0)
         assert sender.flush(60) == 0
         try:
             yield
@@ -116,7 +116,7 @@ class Site:
     @contextmanager
     def publisher(self):
         address = f"127.0.0.1:{self.ports['epochfence-publisher']}"
-        state = str(self.corner.directory / f"{new_id()}.sqlite")
+        state = str(self.sandbox.directory / f"{new_id()}.sqlite")
         command = command_line("publish", "--metrics-address", address, "--state", state)
         with subprocess.Popen(command, env=self.variables) as process:
             try:
@@ -153,8 +153,8 @@ class Site:
 def site(cluster, tmp_path_factory):
     prefix = unique_prefix()
     settings = {"max_timeout_wait_ms": 1_000, "transaction_timeout_ms": 60_000}
-    with Corner(cluster, prefix, tmp_path_factory.mktemp("site"), partitions=2, **settings) as corner:
-        yield Site(corner.apply())
+    with Sandbox(cluster, prefix, tmp_path_factory.mktemp("site"), partitions=2, **settings) as sandbox:
+        yield Site(sandbox.apply())
     forget(cluster, prefix)
 
 
@@ -200,17 +200,17 @@ def _(site):
 @stages("InputsRejected")
 def _(site):
     before = site.scrape()
-    site.corner.send_raw("results", [(b"order-4", b"no event")])
+    site.sandbox.send_raw("results", [(b"order-4", b"no event")])
     yield Cause(before, site.scrape_above("epochfence_rejected_inputs_total", 0), "UNDECODABLE")
 
 
 @stages("RecordsInExtraPartitions")
 def _(site):
     before = site.scrape()
-    site.corner.add_partitions("timeouts", 3)
-    sender = site.corner.transactional("strays")
+    site.sandbox.add_partitions("timeouts", 3)
+    sender = site.sandbox.transactional("strays")
     sender.begin_transaction()
-    sender.produce(site.corner.prefix + "timeouts", b"astray", b"order-5", 2)
+    sender.produce(site.sandbox.prefix + "timeouts", b"astray", b"order-5", 2)
     sender.commit_transaction(60)
     yield Cause(before, site.scrape_above("epochfence_extra_partition_records", 0), r"timeouts\[2\]")
 
@@ -228,7 +228,7 @@ def _(site):
     before = site.scrape()
     with site.open_transaction("results"):
         site.scrape_above("epochfence_open_transaction_seconds", 0)
-        site.give_up_call(site.corner.call_id_in(0, "hidden"), [])
+        site.give_up_call(site.sandbox.call_id_in(0, "hidden"), [])
         after = site.scrape_above("epochfence_expired_timeout_waits_total", 0)
         yield Cause(before, after, r"mailer\) has had a transaction open")
 
@@ -240,8 +240,8 @@ def _(site):
 def _(site):
     before = site.scrape()
     site.processor.stop()
-    poison = site.corner.call_id_in(0, "poison")
-    broken = site.corner.broken_processor(poison)
+    poison = site.sandbox.call_id_in(0, "poison")
+    broken = site.sandbox.broken_processor(poison)
     site.start(broken)
     try:
         site.open_call(poison)
@@ -271,13 +271,13 @@ def _(site):
 @stages("TransactionsAbort")
 def _(site):
     before = site.scrape()
-    site.corner.alter("decisions", "max.message.bytes", "100")
+    site.sandbox.alter("decisions", "max.message.bytes", "100")
     try:
         site.open_call("order-7")
         after = site.scrape_above("epochfence_aborted_transactions_total", 1)
         yield Cause(before, after, "was aborted: .*too large", growing="epochfence_aborted_transactions_total")
     finally:
-        site.corner.alter("decisions", "max.message.bytes", "8388608")
+        site.sandbox.alter("decisions", "max.message.bytes", "8388608")
 
 
 @stages("ProcessorNotReady")

@@ -26,44 +26,44 @@ from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S
 from tests.support.logs.personal_data import SECRET, give_up, personal_calls
 from tests.support.processes.verbs import run_verb
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 RETENTION_MS = 10 * DAY_MS
 
 
 @pytest.fixture
-def corner(cluster, prefix, tmp_path):
-    with Corner(cluster, prefix, tmp_path, partitions=4, retention_ms=RETENTION_MS).apply() as corner:
-        corner.settings = load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=prefix)
-        corner.where = "--bootstrap-servers", corner.bootstrap, "--prefix", prefix
-        corner.folder = tmp_path / "archive"
-        yield corner
+def sandbox(cluster, prefix, tmp_path):
+    with Sandbox(cluster, prefix, tmp_path, partitions=4, retention_ms=RETENTION_MS).apply() as sandbox:
+        sandbox.settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)
+        sandbox.where = "--bootstrap-servers", sandbox.bootstrap, "--prefix", prefix
+        sandbox.folder = tmp_path / "archive"
+        yield sandbox
 
 
-def past_of(corner):
-    return FastLog(corner.directory / "past", 100, Parameters(RETENTION_MS), corner.prefix)
+def past_of(sandbox):
+    return FastLog(sandbox.directory / "past", 100, Parameters(RETENTION_MS), sandbox.prefix)
 
 
-def move_and_start(corner):
-    export(FileArchive(corner.directory / "past"), corner.directory / "export")
-    source = ImportSource(corner.directory / "export", corner.prefix, lambda words: None)
-    ClusterImport(corner.settings, corner.bootstrap).run(source)
-    start(corner)
+def move_and_start(sandbox):
+    export(FileArchive(sandbox.directory / "past"), sandbox.directory / "export")
+    source = ImportSource(sandbox.directory / "export", sandbox.prefix, lambda words: None)
+    ClusterImport(sandbox.settings, sandbox.bootstrap).run(source)
+    start(sandbox)
 
 
-def start(corner):
-    processor = corner.processor()
+def start(sandbox):
+    processor = sandbox.processor()
     processor.start()
     processor.wait_ready()
 
 
-def archiver(corner, days):
-    return ClusterArchiver(corner.settings, corner.bootstrap, corner.folder, days * DAY_MS)
+def archiver(sandbox, days):
+    return ClusterArchiver(sandbox.settings, sandbox.bootstrap, sandbox.folder, days * DAY_MS)
 
 
-def with_planner(corner, scene):
+def with_planner(sandbox, scene):
     async def run():
-        async with connect(corner.settings) as log, Planner(log, answer_timeout_ms=60_000) as planner:
+        async with connect(sandbox.settings) as log, Planner(log, answer_timeout_ms=60_000) as planner:
             return await scene(log, planner)
 
     return asyncio.run(run())
@@ -75,8 +75,8 @@ async def newest(log, name):
     return [entry.body for entry in await ledgers.entries(head, head.count - 1)]
 
 
-def test_a_cut_log_goes_on_and_can_build_its_table_again(corner):
-    with past_of(corner) as log:
+def test_a_cut_log_goes_on_and_can_build_its_table_again(sandbox):
+    with past_of(sandbox) as log:
         for number in range(8):
             personal_calls(log, f"old-{number}")
         log.send(log.entry("key/order-1", b"run 2", keep_ms=400 * DAY_MS))
@@ -88,24 +88,24 @@ def test_a_cut_log_goes_on_and_can_build_its_table_again(corner):
         log.send(log.entry("resource/stock", b"new claim"))
         give_up(log, *log.send(log.tool_call("owed", b"seat 12")))
         personal_calls(log, "young", b"a young body")
-    move_and_start(corner)
-    words = "archive", str(corner.folder), "--older-than", "50d", "--without-bodies", *corner.where
+    move_and_start(sandbox)
+    words = "archive", str(sandbox.folder), "--older-than", "50d", "--without-bodies", *sandbox.where
     assert b"would archive 59 decisions" in run_verb(*words).stdout
-    assert not corner.folder.exists()
+    assert not sandbox.folder.exists()
     said = run_verb(*words, "--apply")
     assert (said.returncode, b"archived 59 decisions" in said.stdout) == (0, True), said
-    found = records_of(open_cluster(corner.settings))
+    found = records_of(open_cluster(sandbox.settings))
     table = {one.key: one.value for number in range(4) for one in found.pop(("epoch-table", number))}  # as compacted
     values = (*table.values(), *(one.value for some in found.values() for one in some))
     assert not any(SECRET in (value or b"") for value in values)
-    story = json.loads(run_verb("audit", "timeline", "old-3/undone", "--json", *corner.where).stdout)["story"]
+    story = json.loads(run_verb("audit", "timeline", "old-3/undone", "--json", *sandbox.where).stdout)["story"]
     assert (story["outcome"], story["arguments"]) == ("undone", None)
-    assert b"old-3/done" in run_verb("audit", "find", "old-3", "--since", "200d", *corner.where).stdout
-    assert prove(ClusterArchive(corner.settings, corner.bootstrap), at_rest=False).findings == []
+    assert b"old-3/done" in run_verb("audit", "find", "old-3", "--since", "200d", *sandbox.where).stdout
+    assert prove(ClusterArchive(sandbox.settings, sandbox.bootstrap), at_rest=False).findings == []
 
-    corner.stop_all()
-    assert b"nothing to repair" in run_verb("repair", *corner.where).stdout
-    rebuild_tables(corner)
+    sandbox.stop_all()
+    assert b"nothing to repair" in run_verb("repair", *sandbox.where).stdout
+    rebuild_tables(sandbox)
 
     async def go_on(log, planner):
         journal, undone = MemoryJournal(), asyncio.Queue()
@@ -119,20 +119,20 @@ def test_a_cut_log_goes_on_and_can_build_its_table_again(corner):
         assert (await planner.open("charge", b"a young body", call_id="young/done")).payload == b"a young body"
         assert [await newest(log, name) for name in ("key/order-1", "resource/stock")] == [[b"run 2"], [b"new claim"]]
 
-    with_planner(corner, go_on)
-    said = run_verb("doctor", *corner.where)
+    with_planner(sandbox, go_on)
+    said = run_verb("doctor", *sandbox.where)
     assert said.returncode == 0, said.stdout
-    assert assert_verified_without_bodies(open_cluster(corner.settings)).counts["calls"] == 20
+    assert assert_verified_without_bodies(open_cluster(sandbox.settings)).counts["calls"] == 20
 
 
-def test_a_stopped_run_is_repeated_and_an_open_call_holds_its_partition(corner):
-    with past_of(corner) as log:
+def test_a_stopped_run_is_repeated_and_an_open_call_holds_its_partition(sandbox):
+    with past_of(sandbox) as log:
         log.calls([f"first-{number}" for number in range(12)])
         log.now_ms += 20 * DAY_MS
         log.calls([f"second-{number}" for number in range(12)])
-        give_up(log, *log.send(log.tool_call(corner.call_id_in(0, "owed"), b"seat 12")))
-        log.calls([corner.call_id_in(number, "third") for number in range(4)])
-    move_and_start(corner)
+        give_up(log, *log.send(log.tool_call(sandbox.call_id_in(0, "owed"), b"seat 12")))
+        log.calls([sandbox.call_id_in(number, "third") for number in range(4)])
+    move_and_start(sandbox)
     steps = count()
 
     def stop(words):
@@ -140,24 +140,24 @@ def test_a_stopped_run_is_repeated_and_an_open_call_holds_its_partition(corner):
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        archiver(corner, 90).run(wall_clock_ms(), stop)
-    done = archiver(corner, 50).run(wall_clock_ms())
-    assert (done.held_by, len(done.segments)) == ([corner.call_id_in(0, "owed")], 1)
-    found = records_of(ClusterArchive(corner.settings, corner.bootstrap))
+        archiver(sandbox, 90).run(wall_clock_ms(), stop)
+    done = archiver(sandbox, 50).run(wall_clock_ms())
+    assert (done.held_by, len(done.segments)) == ([sandbox.call_id_in(0, "owed")], 1)
+    found = records_of(ClusterArchive(sandbox.settings, sandbox.bootstrap))
     assert [any(b"third" in one.key for one in found["results", number]) for number in (0, 1)] == [True, False]
 
     # The records of a real processor have markers between them. They are too young, so the age is set to zero.
-    later = ClusterArchiver(corner.settings, corner.bootstrap, corner.folder, DAY_MS)
+    later = ClusterArchiver(sandbox.settings, sandbox.bootstrap, sandbox.folder, DAY_MS)
     for _ in range(2):
-        with_planner(corner, lambda log, planner: newest(log, "key/none"))
+        with_planner(sandbox, lambda log, planner: newest(log, "key/none"))
         later._older_than_ms = 0
         assert later.run(wall_clock_ms()).decisions
-    proof = prove(open_cluster(corner.settings), at_rest=False)
+    proof = prove(open_cluster(sandbox.settings), at_rest=False)
     assert (proof.findings, proof.unverified, proof.counts["calls"]) == ([], [], 29)
 
 
-def test_no_partition_is_cut_after_the_calls_that_an_open_rollback_needs(corner):
-    with past_of(corner) as log:
+def test_no_partition_is_cut_after_the_calls_that_an_open_rollback_needs(sandbox):
+    with past_of(sandbox) as log:
         log.calls([f"earlier-{number}" for number in range(8)])
         log.now_ms += 20 * DAY_MS
         log.send(log.entry("conversation/trip", b"{}", keep_ms=400 * DAY_MS))
@@ -166,49 +166,49 @@ def test_no_partition_is_cut_after_the_calls_that_an_open_rollback_needs(corner)
         give_up(log, *log.send(rollback))
         log.now_ms += 70 * DAY_MS
         log.calls([f"young-{number}" for number in range(8)])
-    move_and_start(corner)
-    assert archiver(corner, 50).run(wall_clock_ms()).held_by[0] == "rollback/1"
-    found = records_of(ClusterArchive(corner.settings, corner.bootstrap))
+    move_and_start(sandbox)
+    assert archiver(sandbox, 50).run(wall_clock_ms()).held_by[0] == "rollback/1"
+    found = records_of(ClusterArchive(sandbox.settings, sandbox.bootstrap))
     calls = [record.key for number in range(4) for record in found["tool-calls", number]]
-    state = "--state", str(corner.directory / "published.db")
-    assert b"their calls are left out" in run_verb("publish", "--once", *state, *corner.where).stderr
+    state = "--state", str(sandbox.directory / "published.db")
+    assert b"their calls are left out" in run_verb("publish", "--once", *state, *sandbox.where).stderr
     assert [sum(key.startswith(kind) for key in calls) for kind in (b"earlier", b"needed")] == [0, 8]
 
 
-def rebuild_tables(corner):
-    corner.stop_all()
+def rebuild_tables(sandbox):
+    sandbox.stop_all()
     for number in range(4):
-        corner._sender.produce(f"{corner.prefix}epoch-table", None, b"\0checkpoint", number)
-    assert corner._sender.flush(30) == 0
-    start(corner)
+        sandbox._sender.produce(f"{sandbox.prefix}epoch-table", None, b"\0checkpoint", number)
+    assert sandbox._sender.flush(30) == 0
+    start(sandbox)
 
 
-def kept_until(corner):
+def kept_until(sandbox):
     """The `closed_at_ms` of each ledger in the table."""
-    rows = {row.key: row.value for partition in corner.read("epoch-table") for row in partition}
+    rows = {row.key: row.value for partition in sandbox.read("epoch-table") for row in partition}
     decode = OutputDecoder(NoLookup()).record
     return {key: decode(value).closed_at_ms for key, value in rows.items() if value and b"~ledger/" in key}
 
 
-def test_idle_conversations_and_busy_queues_do_not_hold_an_archive_back(corner):
+def test_idle_conversations_and_busy_queues_do_not_hold_an_archive_back(sandbox):
     request = json.dumps({"call": "old-0", "tool": "book", "agent": ""}).encode()
     busy = "queue/stock", "conversation/~clients/files/"
-    with past_of(corner) as log:
+    with past_of(sandbox) as log:
         log.now_ms += 80 * DAY_MS
         for name in ("conversation/trip", "conversation/trip", "key/order-1", *busy):
             log.send(log.entry(name, request, keep_ms=30 * DAY_MS))
         log.calls([f"old-{number}" for number in range(12)])
         log.now_ms += 19 * DAY_MS
         log.send(*(log.entry(name, b"{}", keep_ms=30 * DAY_MS) for name in busy))
-    move_and_start(corner)
+    move_and_start(sandbox)
 
-    planned = archiver(corner, 14).plan(wall_clock_ms())
-    done = archiver(corner, 14).run(wall_clock_ms())
+    planned = archiver(sandbox, 14).plan(wall_clock_ms())
+    done = archiver(sandbox, 14).run(wall_clock_ms())
     assert (planned.held_by, planned.decisions) == (done.held_by, done.decisions) == ([], 29)
-    corner.stop_all()
-    before = kept_until(corner)
-    rebuild_tables(corner)
-    assert kept_until(corner) == before
+    sandbox.stop_all()
+    before = kept_until(sandbox)
+    rebuild_tables(sandbox)
+    assert kept_until(sandbox) == before
 
     seats = set()
 
@@ -217,7 +217,7 @@ def test_idle_conversations_and_busy_queues_do_not_hold_an_archive_back(corner):
         seats.add(this_call().uuid)
 
     async def resume_and_roll_back():
-        async with Fence.open([book], connection=corner.settings) as fence:
+        async with Fence.open([book], connection=sandbox.settings) as fence:
             with fence.step("trip", step=7, tool_call_id="a"):
                 await book(12)
             return await fence.rollback("trip")
@@ -225,26 +225,26 @@ def test_idle_conversations_and_busy_queues_do_not_hold_an_archive_back(corner):
     report = asyncio.run(resume_and_roll_back())
     assert not seats
     assert report.complete_since.timestamp() * 1000 > wall_clock_ms() - DAY_MS
-    assert archiver(corner, 14).run(wall_clock_ms()).held_by == []
-    assert prove(open_cluster(corner.settings), at_rest=False).findings == []
+    assert archiver(sandbox, 14).run(wall_clock_ms()).held_by == []
+    assert prove(open_cluster(sandbox.settings), at_rest=False).findings == []
 
 
-def test_a_conversation_that_was_used_within_the_age_keeps_all_its_entries(corner):
-    with past_of(corner) as log:
+def test_a_conversation_that_was_used_within_the_age_keeps_all_its_entries(sandbox):
+    with past_of(sandbox) as log:
         for days, body in ((70, b"first"), (18, b"second")):
             log.now_ms += days * DAY_MS
             log.send(log.entry("conversation/trip", body, keep_ms=30 * DAY_MS))
-    move_and_start(corner)
-    assert archiver(corner, 14).run(wall_clock_ms()).held_by == ["~ledger/conversation/trip"]
-    assert with_planner(corner, lambda log, planner: newest(log, "conversation/trip")) == [b"second"]
+    move_and_start(sandbox)
+    assert archiver(sandbox, 14).run(wall_clock_ms()).held_by == ["~ledger/conversation/trip"]
+    assert with_planner(sandbox, lambda log, planner: newest(log, "conversation/trip")) == [b"second"]
 
 
-def test_an_idle_conversation_with_an_open_call_keeps_its_entries(corner):
+def test_an_idle_conversation_with_an_open_call_keeps_its_entries(sandbox):
     request = json.dumps({"call": "owed", "tool": "charge", "agent": ""}).encode()
-    with past_of(corner) as log:
+    with past_of(sandbox) as log:
         log.now_ms += 80 * DAY_MS
         log.send(log.entry("conversation/trip", request, keep_ms=30 * DAY_MS))
         give_up(log, *log.send(log.tool_call("owed", b"seat 12")))
-    move_and_start(corner)
-    assert sorted(archiver(corner, 14).run(wall_clock_ms()).held_by) == ["owed", "~ledger/conversation/trip"]
-    assert with_planner(corner, lambda log, planner: newest(log, "conversation/trip")) == [request]
+    move_and_start(sandbox)
+    assert sorted(archiver(sandbox, 14).run(wall_clock_ms()).held_by) == ["owed", "~ledger/conversation/trip"]
+    assert with_planner(sandbox, lambda log, planner: newest(log, "conversation/trip")) == [request]

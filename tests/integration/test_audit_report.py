@@ -21,7 +21,7 @@ from tests.support.logs.written_log import make_topics, where
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.cluster import Cluster, unique_prefix
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.integration
 
@@ -245,10 +245,10 @@ def test_from_python_and_from_files_it_is_the_same(incident: Incident, tmp_path:
 def test_a_range_does_not_wait_for_a_transaction_that_is_open_after_it(
     cluster: Cluster, prefix: str, tmp_path: Path
 ) -> None:
-    with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
-        corner.apply().send_raw("results", [(b"in the range", None)])
-        until_ms = corner.read("results")[0][0].timestamp_ms + 1
-        producer = corner.transactional("unfinished")
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        sandbox.apply().send_raw("results", [(b"in the range", None)])
+        until_ms = sandbox.read("results")[0][0].timestamp_ms + 1
+        producer = sandbox.transactional("unfinished")
         producer.begin_transaction()
         producer.produce(prefix + "results", b"", b"later")
         producer.flush(30)

@@ -14,5 +14,5 @@ pytestmark = pytest.mark.integration
 
 
 def test_killed_on_a_broker_nothing_acts_twice_on_a_token(fenced: Fenced, tmp_path: Path) -> None:
-    kill_clients(tmp_path, bootstrap_servers=fenced.corner.bootstrap, topic_prefix=fenced.corner.prefix)
-    fenced.corner.check()
+    kill_clients(tmp_path, bootstrap_servers=fenced.sandbox.bootstrap, topic_prefix=fenced.sandbox.prefix)
+    fenced.sandbox.check()

@@ -59,7 +59,7 @@ def test_the_error_of_a_failed_connection_holds_no_client(fenced, opened, change
 
 
 def test_a_closed_reader_has_no_client_left(fenced, opened):
-    with CommittedLog(fenced.settings, fenced.corner.bootstrap, DECISIONS) as kept:
+    with CommittedLog(fenced.settings, fenced.sandbox.bootstrap, DECISIONS) as kept:
         kept.all_of([0])
         assert opened()
     until(lambda: not opened(), f"{kept} has no client")
@@ -140,7 +140,7 @@ with CommittedLog(settings, sys.argv[1], "decisions") as log:
 
 
 def test_a_forked_process_leaves_the_clients_of_its_parent_alone(fenced):
-    command = [sys.executable, "-c", FORKED, fenced.corner.bootstrap, fenced.corner.prefix]
+    command = [sys.executable, "-c", FORKED, fenced.sandbox.bootstrap, fenced.sandbox.prefix]
     ran = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60, check=False)
     assert ran.stdout == "0\n0 [0]\n", ran.stderr
 

@@ -20,42 +20,42 @@ from epochfence.settings import Settings, load_settings
 from tests.support.logs.builders import call
 from tests.support.programs.view_process import ViewProcess
 from tests.support.servers.cluster import Cluster, unique_prefix
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 
 class Decided:
-    """A corner whose processor decides what is sent."""
+    """A sandbox whose processor decides what is sent."""
 
-    def __init__(self, corner: Corner) -> None:
-        self.corner = corner
-        self.settings: Settings = load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=corner.prefix)
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.sandbox = sandbox
+        self.settings: Settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix)
         self._numbers = count()
 
         self._sent = 0
 
     def send(self, calls: int) -> None:
         """So many decisions more, in all partitions; wait until they are committed."""
-        self.corner.send_all(call(call_id=f"call-{next(self._numbers)}") for _ in range(calls))
+        self.sandbox.send_all(call(call_id=f"call-{next(self._numbers)}") for _ in range(calls))
         self._sent += calls
-        self.corner.wait_decided(self._sent)
+        self.sandbox.wait_decided(self._sent)
 
     def places(self) -> list[str]:
         """Where each decision stands, in order."""
-        found = list_decisions(self.settings, self.corner.bootstrap)
+        found = list_decisions(self.settings, self.sandbox.bootstrap)
         return sorted(f"{each.partition}/{each.decision.seq}" for each in found)
 
 
 @pytest.fixture(scope="module")
 def decided(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Decided]:
-    with Corner(cluster, unique_prefix(), tmp_path_factory.mktemp("decided")) as corner:
-        corner.apply()
-        processor = corner.processor()
+    with Sandbox(cluster, unique_prefix(), tmp_path_factory.mktemp("decided")) as sandbox:
+        sandbox.apply()
+        processor = sandbox.processor()
         processor.start()
         processor.wait_ready()
-        yield Decided(corner)
+        yield Decided(sandbox)
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def test_processes_that_join_leave_and_are_killed_apply_each_decision_once(
     decided: Decided, database: str, engine: Engine, tmp_path: Path
 ) -> None:
     def process(name: str) -> ViewProcess:
-        return ViewProcess(tmp_path, decided.corner.bootstrap, decided.corner.prefix, database, name)
+        return ViewProcess(tmp_path, decided.sandbox.bootstrap, decided.sandbox.prefix, database, name)
 
     def takes_part(name: str) -> None:
         """Send on until this one has applied some of it."""
@@ -152,7 +152,7 @@ def test_a_member_that_reads_again_from_its_positions_gets_nothing_that_it_had_r
 def test_a_rebalance_in_the_middle_of_a_batch_does_not_apply_it_twice(decided, engine):
     """The reader's thread asks for the positions, just after another process has applied the same decisions."""
     decided.send(40)
-    batch = [found for found in list_decisions(decided.settings, decided.corner.bootstrap) if found.partition == 0]
+    batch = [found for found in list_decisions(decided.settings, decided.sandbox.bootstrap) if found.partition == 0]
     ours, theirs = (ViewPositions(engine, "orders", "decisions", "id", insert, DecisionFilter()) for _ in range(2))
     ours.create()
     ours.positions([0])
@@ -175,7 +175,7 @@ def test_one_that_is_killed_in_the_middle_of_a_batch_has_done_nothing_of_it(
     decided: Decided, database: str, engine: Engine, tmp_path: Path
 ) -> None:
     decided.send(200)
-    arguments = (decided.corner.bootstrap, decided.corner.prefix, database, "held", "5")
+    arguments = (decided.sandbox.bootstrap, decided.sandbox.prefix, database, "held", "5")
     with ViewProcess(tmp_path, *arguments) as held:
         held.wait_for("held")
         held.kill()
@@ -207,9 +207,9 @@ def test_decisions_that_were_deleted_are_told_with_topic_partition_and_offset(de
     """The last in the module: the topic is damaged."""
     apply_the_rest(decided, engine)
     decided.send(40)
-    for number in range(decided.corner.partitions):
-        decided.corner.delete_records("decisions", number, decided.corner.end("decisions", number) - 1)
-    topic = f"{decided.corner.prefix}decisions"
+    for number in range(decided.sandbox.partitions):
+        decided.sandbox.delete_records("decisions", number, decided.sandbox.end("decisions", number) - 1)
+    topic = f"{decided.sandbox.prefix}decisions"
     with pytest.raises(LogError, match=rf"{topic}\[\d\]: records were deleted .* View 'orders' stands at \[0\]@\d+"):
         apply_the_rest(decided, engine)
     decided.send(40)

@@ -24,8 +24,8 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.status import ANY_PORT, ports
 from tests.support.processes.verbs import command_line, environment, run_verb
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
 from tests.support.servers.hanging_transaction import PRODUCER_ID, leave_hanging
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -34,15 +34,15 @@ NO_CLUSTER = 3
 
 
 @pytest.fixture
-def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
-    with Corner(cluster, prefix, tmp_path) as corner:
-        yield corner.apply()
+def sandbox(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Sandbox]:
+    with Sandbox(cluster, prefix, tmp_path) as sandbox:
+        yield sandbox.apply()
 
 
-def ask(corner: Corner, *options: str, **settings: str) -> "subprocess.CompletedProcess[bytes]":
+def ask(sandbox: Sandbox, *options: str, **settings: str) -> "subprocess.CompletedProcess[bytes]":
     named = {f"EPOCHFENCE_{name.upper()}": value for name, value in settings.items()}
     return subprocess.run(
-        command_line("doctor", "--bootstrap-servers", corner.bootstrap, "--prefix", corner.prefix, *options),
+        command_line("doctor", "--bootstrap-servers", sandbox.bootstrap, "--prefix", sandbox.prefix, *options),
         capture_output=True,
         timeout=60,
         env=environment() | named,
@@ -50,8 +50,8 @@ def ask(corner: Corner, *options: str, **settings: str) -> "subprocess.Completed
     )
 
 
-def examined(corner: Corner, **settings: str) -> dict[str, Any]:
-    done = ask(corner, "--json", **settings)
+def examined(sandbox: Sandbox, **settings: str) -> dict[str, Any]:
+    done = ask(sandbox, "--json", **settings)
     assert done.stderr == b""
     said: dict[str, Any] = json.loads(done.stdout)
     assert done.returncode == (0 if said["well"] else 1)
@@ -62,22 +62,22 @@ def found(said: dict[str, Any]) -> list[tuple[str, str, str]]:
     return [(finding["severity"], finding["kind"], finding["about"]) for finding in said["findings"]]
 
 
-def running(corner: Corner, *options: str) -> RunningProcessor:
-    processor = corner.processor(*options)
+def running(sandbox: Sandbox, *options: str) -> RunningProcessor:
+    processor = sandbox.processor(*options)
     processor.start()
     processor.wait_ready()
     return processor
 
 
-def test_only_the_senders_of_a_load_with_poison_are_wrong(corner: Corner) -> None:
-    processor = running(corner, *ANY_PORT)
-    assert b"found no problem" in ask(corner).stdout
-    load = corner.load(seed=51)  # with aborted and transactional records, whose markers nobody decides
+def test_only_the_senders_of_a_load_with_poison_are_wrong(sandbox: Sandbox) -> None:
+    processor = running(sandbox, *ANY_PORT)
+    assert b"found no problem" in ask(sandbox).stdout
+    load = sandbox.load(seed=51)  # with aborted and transactional records, whose markers nobody decides
     for _ in range(3):
         load.wave(10)
-    corner.wait_decided(load.total, processor)
+    sandbox.wait_decided(load.total, processor)
     port = ports(processor)["main-0"]
-    said = examined(corner, metrics_address=f"127.0.0.1:{port}")
+    said = examined(sandbox, metrics_address=f"127.0.0.1:{port}")
     assert {kind for _, kind, _ in found(said)} - {"REJECTED_SUCCESSES"} == {"REJECTED_INPUTS"}
     assert said["group"]["members"] == {"main-0": [0, 1, 2, 3]}
     assert len(said["brokers"]) == 1
@@ -85,177 +85,179 @@ def test_only_the_senders_of_a_load_with_poison_are_wrong(corner: Corner) -> Non
     assert processor.stop() == 0
 
 
-def test_no_processor_and_topics_that_are_not_as_they_should_be(corner: Corner) -> None:
-    corner.alter("decisions", "retention.ms", "1000")
-    corner.send(builders.call(call_id="waits"))
-    said = examined(corner)
+def test_no_processor_and_topics_that_are_not_as_they_should_be(sandbox: Sandbox) -> None:
+    sandbox.alter("decisions", "retention.ms", "1000")
+    sandbox.send(builders.call(call_id="waits"))
+    said = examined(sandbox)
     assert found(said) == [
-        ("CRITICAL", "NO_PROCESSOR", f"{corner.prefix}processor"),
-        ("CRITICAL", "TOPIC", f"{corner.prefix}decisions"),
+        ("CRITICAL", "NO_PROCESSOR", f"{sandbox.prefix}processor"),
+        ("CRITICAL", "TOPIC", f"{sandbox.prefix}decisions"),
     ]
     assert sum(one["lag"] for one in said["lag"]) == 1
-    lines = ask(corner).stdout.decode().splitlines()
+    lines = ask(sandbox).stdout.decode().splitlines()
     assert len(lines) == 2
     assert "start one with `epochfence run`" in lines[0]
-    corner.delete("results")
-    assert ("CRITICAL", "TOPIC", f"{corner.prefix}results") in found(examined(corner))
+    sandbox.delete("results")
+    assert ("CRITICAL", "TOPIC", f"{sandbox.prefix}results") in found(examined(sandbox))
 
 
-def test_the_way_from_no_topics_over_topics_of_another_team(corner: Corner) -> None:
+def test_the_way_from_no_topics_over_topics_of_another_team(sandbox: Sandbox) -> None:
     for name in load_topic_specs():
-        corner.delete(name)
-    *missing, note = ask(corner).stdout.decode().splitlines()
+        sandbox.delete(name)
+    *missing, note = ask(sandbox).stdout.decode().splitlines()
     assert [line.endswith("run `epochfence topics print`") for line in missing] == [True] * 7
     assert "no obstacle for a processor" in note
-    refused = run_verb("run", *where(corner.cluster, corner.prefix)).stderr.decode()
-    assert (refused.count("topic is missing"), f"{corner.prefix}results, " in refused) == (1, True)
-    admin = AdminClient({"bootstrap.servers": corner.bootstrap})
+    refused = run_verb("run", *where(sandbox.cluster, sandbox.prefix)).stderr.decode()
+    assert (refused.count("topic is missing"), f"{sandbox.prefix}results, " in refused) == (1, True)
+    admin = AdminClient({"bootstrap.servers": sandbox.bootstrap})
     for name, spec in load_topic_specs().items():
-        create_topic(admin, corner.prefix + name, spec, 1, 1, TopicNeeds())
-    (schemas,) = [one for one in examined(corner)["findings"] if one["kind"] == "TOPIC"]
+        create_topic(admin, sandbox.prefix + name, spec, 1, 1, TopicNeeds())
+    (schemas,) = [one for one in examined(sandbox)["findings"] if one["kind"] == "TOPIC"]
     assert "more: `epochfence run` or " in schemas["sentence"]
 
 
-def test_inputs_that_were_deleted_before_they_were_decided(corner: Corner) -> None:
-    name = corner.call_id_in(1, "gone")
-    processor = running(corner)
-    corner.send(builders.call(call_id=name, occurred_at_ms=wall_clock_ms()))
-    corner.wait_decided(1, processor)
+def test_inputs_that_were_deleted_before_they_were_decided(sandbox: Sandbox) -> None:
+    name = sandbox.call_id_in(1, "gone")
+    processor = running(sandbox)
+    sandbox.send(builders.call(call_id=name, occurred_at_ms=wall_clock_ms()))
+    sandbox.wait_decided(1, processor)
     assert processor.stop() == 0
     for _ in range(3):
-        corner.send(builders.result(1, call_id=name))
-    corner.delete_records("results", 1, 2)
+        sandbox.send(builders.result(1, call_id=name))
+    sandbox.delete_records("results", 1, 2)
     # Told whether or not the processor that refuses to start is still in the group.
-    assert found(examined(corner)) == [
-        ("CRITICAL", "INPUT_DELETED", f"{corner.prefix}results[1]"),
-        ("CRITICAL", "NO_PROCESSOR", f"{corner.prefix}processor"),
+    assert found(examined(sandbox)) == [
+        ("CRITICAL", "INPUT_DELETED", f"{sandbox.prefix}results[1]"),
+        ("CRITICAL", "NO_PROCESSOR", f"{sandbox.prefix}processor"),
     ]
     processor.start()
     assert processor.wait_exit() == 4
 
 
-def test_calls_that_wait_for_a_compensator_that_nobody_runs(corner: Corner) -> None:
-    processor = running(corner)
+def test_calls_that_wait_for_a_compensator_that_nobody_runs(sandbox: Sandbox) -> None:
+    processor = running(sandbox)
     names = ("waits", "waits-too", "is-answered", "is-open")
-    opened = {name: corner.send(builders.call(call_id=name, occurred_at_ms=wall_clock_ms())) for name in names}
-    corner.wait_decided(4, processor)
+    opened = {name: sandbox.send(builders.call(call_id=name, occurred_at_ms=wall_clock_ms())) for name in names}
+    sandbox.wait_decided(4, processor)
     for name in names[:3]:
-        corner.send(builders.timeout(1, call_id=name))
-    corner.wait_decided(7, processor)
-    corner.send(builders.compensation(2, call_id="is-answered", incarnation=opened["is-answered"]))
-    corner.wait_decided(8, processor)
+        sandbox.send(builders.timeout(1, call_id=name))
+    sandbox.wait_decided(7, processor)
+    sandbox.send(builders.compensation(2, call_id="is-answered", incarnation=opened["is-answered"]))
+    sandbox.wait_decided(8, processor)
 
     def looked(after_ms: int) -> list[Diagnosis]:
-        settings = load_settings(topic_prefix=corner.prefix)
+        settings = load_settings(topic_prefix=sandbox.prefix)
         now_ms = wall_clock_ms() + after_ms
-        return list(examine_waiting_calls(settings, corner.bootstrap, now_ms))
+        return list(examine_waiting_calls(settings, sandbox.bootstrap, now_ms))
 
     # The table has it a moment after the decisions.
     until(lambda: [finding.sentence[:8] for finding in looked(61_000)] == ["2 calls "], "two wait")
     assert looked(0) == []
     (finding,) = looked(61_000)
-    assert (finding.kind, finding.about) == (DiagnosisKind.WAITING_CALLS, f"{corner.prefix}epoch-table")
+    assert (finding.kind, finding.about) == (DiagnosisKind.WAITING_CALLS, f"{sandbox.prefix}epoch-table")
     assert finding.sentence.startswith("2 calls have been waiting for a compensator for more than 60 s. The oldest is ")
     assert processor.stop() == 0
 
 
-def test_an_effect_flagged_under_rules_1_is_reported_if_its_success_came_after_the_ok(corner: Corner) -> None:
-    corner.set(rules_version=1)
-    processor = running(corner)
+def test_an_effect_flagged_under_rules_1_is_reported_if_its_success_came_after_the_ok(sandbox: Sandbox) -> None:
+    sandbox.set(rules_version=1)
+    processor = running(sandbox)
     names = ("late", "in-time")
-    opened = {name: corner.send(builders.call(call_id=name, occurred_at_ms=wall_clock_ms())) for name in names}
+    opened = {name: sandbox.send(builders.call(call_id=name, occurred_at_ms=wall_clock_ms())) for name in names}
 
     def answers(kind: Any, epoch: int, name: str) -> None:
-        corner.send(kind(epoch, call_id=name, incarnation=opened[name], source=f"said of {name}"))
+        sandbox.send(kind(epoch, call_id=name, incarnation=opened[name], source=f"said of {name}"))
 
-    corner.wait_decided(2, processor)
+    sandbox.wait_decided(2, processor)
     for name in names:
-        corner.send(builders.timeout(1, call_id=name))
-    corner.wait_decided(4, processor)
+        sandbox.send(builders.timeout(1, call_id=name))
+    sandbox.wait_decided(4, processor)
     answers(builders.result, 1, "in-time")
-    corner.wait_decided(5, processor)
+    sandbox.wait_decided(5, processor)
     for name in names:
         answers(builders.compensation, 2, name)
-    corner.wait_decided(7, processor)
+    sandbox.wait_decided(7, processor)
     answers(builders.result, 1, "late")
-    corner.send(builders.timeout(2, call_id="in-time"))
-    corner.wait_decided(9, processor)
+    sandbox.send(builders.timeout(2, call_id="in-time"))
+    sandbox.wait_decided(9, processor)
     assert processor.stop() == 0  # now the table is whole
-    settings, now_ms = load_settings(topic_prefix=corner.prefix), wall_clock_ms()
-    found = list(examine_waiting_calls(settings, corner.bootstrap, now_ms))
+    settings, now_ms = load_settings(topic_prefix=sandbox.prefix), wall_clock_ms()
+    found = list(examine_waiting_calls(settings, sandbox.bootstrap, now_ms))
     assert [finding.kind for finding in found] == [DiagnosisKind.MAY_STAND, DiagnosisKind.NOT_FINAL]
     assert found[0].sentence.startswith("1 call of reserve has an effect that may still stand. One of them was decided")
     assert "resolve" not in found[0].sentence
     assert "after the OK of the compensator said of late" in found[1].sentence
 
 
-def test_a_partition_that_stands_still_and_one_that_is_halted(corner: Corner) -> None:
-    name = corner.call_id_in(1, "bad")
-    processor = corner.broken_processor(name)
+def test_a_partition_that_stands_still_and_one_that_is_halted(sandbox: Sandbox) -> None:
+    name = sandbox.call_id_in(1, "bad")
+    processor = sandbox.broken_processor(name)
     processor.start(*ANY_PORT)
     processor.wait_ready()
     port = ports(processor)["main-0"]
-    corner.send(builders.call(call_id=name, occurred_at_ms=2**50))
+    sandbox.send(builders.call(call_id=name, occurred_at_ms=2**50))
     until(lambda: "partition halted" in processor.stderr.read_text("utf-8"), "it is halted")
-    said = examined(corner, metrics_address=f"127.0.0.1:{port}")
+    said = examined(sandbox, metrics_address=f"127.0.0.1:{port}")
     assert found(said) == [
         ("CRITICAL", "NOT_READY", f"slot main-0 at 127.0.0.1:{port}"),
         ("CRITICAL", "STANDSTILL", "partition 1"),
     ]
     assert "partition 1 is halted" in said["findings"][0]["sentence"]
-    assert f"{corner.prefix}tool-calls from offset 0" in said["findings"][1]["sentence"]
+    assert f"{sandbox.prefix}tool-calls from offset 0" in said["findings"][1]["sentence"]
     assert processor.stop() == 0
 
 
-def test_a_stranger_in_the_group(corner: Corner) -> None:
-    stranger = Consumer({"bootstrap.servers": corner.bootstrap, "group.id": f"{corner.prefix}processor"})
-    stranger.subscribe([f"{corner.prefix}results"])
+def test_a_stranger_in_the_group(sandbox: Sandbox) -> None:
+    stranger = Consumer({"bootstrap.servers": sandbox.bootstrap, "group.id": f"{sandbox.prefix}processor"})
+    stranger.subscribe([f"{sandbox.prefix}results"])
     until(lambda: stranger.poll(0.1) is None and len(stranger.assignment()) == 4, "it is in the group")
-    kinds = {(severity, kind) for severity, kind, _ in found(examined(corner))}
+    kinds = {(severity, kind) for severity, kind, _ in found(examined(sandbox))}
     assert ("CRITICAL", "STRANGER") in kinds
     assert ("CRITICAL", "ASSIGNMENT") in kinds
     stranger.close()
 
 
-def test_a_transaction_that_has_been_open_for_long_is_named(corner: Corner) -> None:
-    name = corner.call_id_in(2, "call")
-    somebody = corner.transactional("somebody")
+def test_a_transaction_that_has_been_open_for_long_is_named(sandbox: Sandbox) -> None:
+    name = sandbox.call_id_in(2, "call")
+    somebody = sandbox.transactional("somebody")
     somebody.begin_transaction()
-    somebody.produce(corner.prefix + "results", encode_event(builders.result(1, call_id=name)), name.encode())
+    somebody.produce(sandbox.prefix + "results", encode_event(builders.result(1, call_id=name)), name.encode())
     somebody.flush(30)
-    corner.send(builders.result(1, call_id=name))
-    processor = running(corner)
-    about = ("WARNING", "OPEN_TRANSACTION", f"{corner.prefix}results[2]")
+    sandbox.send(builders.result(1, call_id=name))
+    processor = running(sandbox)
+    about = ("WARNING", "OPEN_TRANSACTION", f"{sandbox.prefix}results[2]")
     said: dict[str, Any] = {}
 
     def is_found() -> bool:
-        said.update(examined(corner))
+        said.update(examined(sandbox))
         return about in found(said)
 
     until(is_found, "it is found")
     assert found(said) == [about]
     (sentence,) = (finding["sentence"] for finding in said["findings"])
-    assert f"transactional id {corner.prefix}somebody" in sentence
+    assert f"transactional id {sandbox.prefix}somebody" in sentence
     assert "from offset 0, last stable offset 0, high watermark 2" in sentence
     (transaction,) = said["transactions"]
     assert transaction["timeout_ms"] == 120_000
     assert not transaction["hanging"]
     somebody.abort_transaction(30)
-    corner.wait_decided(1, processor)
-    assert [kind for _, kind, _ in found(examined(corner))] == ["REJECTED_INPUTS", "REJECTED_SUCCESSES"], "no such call"
+    sandbox.wait_decided(1, processor)
+    assert [kind for _, kind, _ in found(examined(sandbox))] == ["REJECTED_INPUTS", "REJECTED_SUCCESSES"], (
+        "no such call"
+    )
     assert processor.stop() == 0
 
 
-def test_a_transaction_that_no_timeout_will_end_is_named_within_half_a_minute(corner: Corner) -> None:
-    name = corner.call_id_in(2, "call")
+def test_a_transaction_that_no_timeout_will_end_is_named_within_half_a_minute(sandbox: Sandbox) -> None:
+    name = sandbox.call_id_in(2, "call")
     value = encode_event(builders.result(1, call_id=name))
-    leave_hanging(corner.bootstrap, corner.prefix + "results", 2, name.encode(), value)
-    processor = running(corner)
+    leave_hanging(sandbox.bootstrap, sandbox.prefix + "results", 2, name.encode(), value)
+    processor = running(sandbox)
     said: dict[str, Any] = {}
 
     def is_found() -> bool:
-        said.update(examined(corner))
-        return ("CRITICAL", "HANGING_TRANSACTION", f"{corner.prefix}results[2]") in found(said)
+        said.update(examined(sandbox))
+        return ("CRITICAL", "HANGING_TRANSACTION", f"{sandbox.prefix}results[2]") in found(said)
 
     until(is_found, "it is found", timeout_s=30)
     (sentence,) = (finding["sentence"] for finding in said["findings"])
@@ -265,10 +267,10 @@ def test_a_transaction_that_no_timeout_will_end_is_named_within_half_a_minute(co
     assert processor.stop() == 0
 
 
-def test_a_registry_and_a_processor_that_do_not_answer(corner: Corner) -> None:
-    processor = running(corner)
+def test_a_registry_and_a_processor_that_do_not_answer(sandbox: Sandbox) -> None:
+    processor = running(sandbox)
     settings = {"metrics_address": "127.0.0.1:9", "schema_registry_url": "http://user:secret@127.0.0.1:9"}
-    done = ask(corner, **settings)
+    done = ask(sandbox, **settings)
     assert done.returncode == 1
     lines = done.stdout.decode().splitlines()
     assert [line.split(":")[0] for line in lines] == [
@@ -279,16 +281,16 @@ def test_a_registry_and_a_processor_that_do_not_answer(corner: Corner) -> None:
     assert processor.stop() == 0
 
 
-def test_transactions_that_cannot_be_asked_for_are_a_note_and_what_is_held_back_is_told(corner: Corner) -> None:
-    somebody = corner.transactional("somebody")
+def test_transactions_that_cannot_be_asked_for_are_a_note_and_what_is_held_back_is_told(sandbox: Sandbox) -> None:
+    somebody = sandbox.transactional("somebody")
     somebody.begin_transaction()
-    somebody.produce(corner.prefix + "results", b"open", b"7", 0)
+    somebody.produce(sandbox.prefix + "results", b"open", b"7", 0)
     somebody.flush(30)
-    processor = running(corner)
+    processor = running(sandbox)
     # A property that librdkafka takes with any protocol, and kafka-python does not know.
-    said = examined(corner, kafka='{"ssl.cipher.suites": "DEFAULT"}')
+    said = examined(sandbox, kafka='{"ssl.cipher.suites": "DEFAULT"}')
     assert found(said) == [
-        ("WARNING", "OPEN_TRANSACTION", f"{corner.prefix}results[0]"),
+        ("WARNING", "OPEN_TRANSACTION", f"{sandbox.prefix}results[0]"),
         ("NOTE", "NOT_EXAMINED", "cluster"),
         ("NOTE", "NOT_EXAMINED", "transactions"),
     ]

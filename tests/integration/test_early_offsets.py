@@ -13,7 +13,7 @@ from epochfence.log.kafka.options import group_offsets_config
 from epochfence.settings import load_settings
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.logs import builders
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.integration
 
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.integration
 class Scenario:
     """Real clients for a worker. A call for partition 1 arrives during the first transaction's offsets."""
 
-    def __init__(self, corner, next_owner):
-        self.corner = corner
+    def __init__(self, sandbox, next_owner):
+        self.sandbox = sandbox
         self.next_owner = next_owner
         self.is_arriving = False
         self.written = []
@@ -30,11 +30,11 @@ class Scenario:
         """For each transaction with decisions: their partitions, and the offset that a next owner of 1 got."""
 
     def send(self, partition):
-        self.corner.send(builders.call(call_id=self.corner.call_id_in(partition, "call"), occurred_at_ms=2**50))
+        self.sandbox.send(builders.call(call_id=self.sandbox.call_id_in(partition, "call"), occurred_at_ms=2**50))
 
     def stable_offset(self, timeout_s):
         """The offset of `tool-calls` in partition 1, as a restore asks for it. None while it must wait."""
-        asked = [TopicPartition(self.corner.prefix + topic, 1) for topic in INPUT_TOPICS]
+        asked = [TopicPartition(self.sandbox.prefix + topic, 1) for topic in INPUT_TOPICS]
         try:
             return self.next_owner.committed(asked, timeout_s)[0].offset
         except KafkaException:
@@ -90,10 +90,10 @@ def test_a_partition_joins_only_with_a_pending_offset(
         transaction_timeout_ms=60_000,
     )
     with (
-        Corner(cluster, prefix, tmp_path, partitions=2).apply() as corner,
+        Sandbox(cluster, prefix, tmp_path, partitions=2).apply() as sandbox,
         closing(Consumer(group_offsets_config(settings, bootstrap, stable=True))) as next_owner,
     ):
-        scenario = Scenario(corner, next_owner)
+        scenario = Scenario(sandbox, next_owner)
         assert scenario.stable_offset(30) is not None
         monkeypatch.setattr(worker, "Consumer", scenario.consumer_class())
         monkeypatch.setattr(worker, "Producer", scenario.producer_class())
@@ -111,4 +111,4 @@ def test_a_partition_joins_only_with_a_pending_offset(
         ).run()
         assert [partitions for partitions, _ in scenario.commits] == transactions
         assert scenario.commits[-1][1] is None, "the next owner must wait"
-        assert corner.check().counts["decisions"] == 2
+        assert sandbox.check().counts["decisions"] == 2

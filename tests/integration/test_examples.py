@@ -30,7 +30,10 @@ TIMEOUT_S = 120.0
 
 
 def settings_of(fenced: Fenced, **more: str) -> dict[str, str]:
-    cluster = {"EPOCHFENCE_BOOTSTRAP_SERVERS": fenced.corner.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": fenced.corner.prefix}
+    cluster = {
+        "EPOCHFENCE_BOOTSTRAP_SERVERS": fenced.sandbox.bootstrap,
+        "EPOCHFENCE_TOPIC_PREFIX": fenced.sandbox.prefix,
+    }
     return {**environment(), **cluster, **more}
 
 

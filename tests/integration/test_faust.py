@@ -20,8 +20,8 @@ from epochfence.wire.schemas import INPUT_TOPICS, load_schema
 from tests.support.logs.builders import Log, call, result
 from tests.support.processes.faust_worker import FaustWorker
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
 from tests.support.servers.fenced import Fenced
+from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import stays, until
 
@@ -61,20 +61,20 @@ async def act(stream):
 
 
 @pytest.fixture
-def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
+def sandbox(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Sandbox]:
     """Topics without a processor, so that a test may write decisions of its own making."""
-    with Corner(cluster, prefix, tmp_path) as corner:
-        make_orders(corner.apply())
-        yield corner
+    with Sandbox(cluster, prefix, tmp_path) as sandbox:
+        make_orders(sandbox.apply())
+        yield sandbox
 
 
-def make_orders(corner: Corner) -> None:
-    topic = f"{corner.prefix}orders"
-    create_topic(corner.admin, topic, corner.partitions)
+def make_orders(sandbox: Sandbox) -> None:
+    topic = f"{sandbox.prefix}orders"
+    create_topic(sandbox.admin, topic, sandbox.partitions)
 
 
-def order(corner: Corner, *numbers: str) -> None:
-    corner.send_raw("orders", ((number.encode(), number.encode()) for number in numbers))
+def order(sandbox: Sandbox, *numbers: str) -> None:
+    sandbox.send_raw("orders", ((number.encode(), number.encode()) for number in numbers))
 
 
 def committed_of(call_id: str) -> Decision:
@@ -89,13 +89,15 @@ def value_of(decision: Decision, *, sealed: bool = True) -> bytes:
     return encoder.value(encoder.body(decision), encoder.tail(0, checkpoint if sealed else None))
 
 
-def decisions_of(corner: Corner) -> list[Decision]:
+def decisions_of(sandbox: Sandbox) -> list[Decision]:
     decoder = OutputDecoder(NoLookup())
-    return [decoder.decision(record.value) for partition in corner.read("decisions") for record in partition]
+    return [decoder.decision(record.value) for partition in sandbox.read("decisions") for record in partition]
 
 
-def commits_of(corner: Corner, begins: str) -> list[Decision]:
-    return [each for each in decisions_of(corner) if each.verdict is Verdict.COMMIT and each.call_id.startswith(begins)]
+def commits_of(sandbox: Sandbox, begins: str) -> list[Decision]:
+    return [
+        each for each in decisions_of(sandbox) if each.verdict is Verdict.COMMIT and each.call_id.startswith(begins)
+    ]
 
 
 def seen_by(worker: FaustWorker, count: int) -> list[str]:
@@ -103,52 +105,52 @@ def seen_by(worker: FaustWorker, count: int) -> list[str]:
 
 
 def test_the_example_plans_and_sees_its_calls_through(fenced: Fenced, tmp_path: Path) -> None:
-    corner = fenced.corner
-    make_orders(corner)
-    corner.add_partitions("tool-calls", 7)  # Faust's own partitioner would use all of them
-    with FaustWorker(corner, EXAMPLE, tmp_path) as worker:
-        order(corner, *ORDERS, ORDERS[0])
-        corner.wait_decided(len(ORDERS) + 1, fenced.processor)
-        opened = [each for each in decisions_of(corner) if each.verdict is Verdict.OPEN]
+    sandbox = fenced.sandbox
+    make_orders(sandbox)
+    sandbox.add_partitions("tool-calls", 7)  # Faust's own partitioner would use all of them
+    with FaustWorker(sandbox, EXAMPLE, tmp_path) as worker:
+        order(sandbox, *ORDERS, ORDERS[0])
+        sandbox.wait_decided(len(ORDERS) + 1, fenced.processor)
+        opened = [each for each in decisions_of(sandbox) if each.verdict is Verdict.OPEN]
         assert {each.call_id for each in opened} == {for_business_key("ship", number) for number in ORDERS}
         # The order that came twice is one call.
-        (other,) = [each for each in decisions_of(corner) if each.verdict is not Verdict.OPEN]
+        (other,) = [each for each in decisions_of(sandbox) if each.verdict is not Verdict.OPEN]
         assert (other.reason, other.call_id) == (Reason.DUPLICATE, for_business_key("ship", ORDERS[0]))
         for each in opened:
             assert each.dispatch is not None
-            corner.send(result(1, call_id=each.call_id, incarnation=each.dispatch.incarnation))
+            sandbox.send(result(1, call_id=each.call_id, incarnation=each.dispatch.incarnation))
         assert sorted(seen_by(worker, len(ORDERS))) == sorted(each.call_id for each in opened)
 
         # An order from before `retention_ms`, as after an offset reset, may be a call that the log has forgotten.
-        decided = corner.decided()
-        producer = Producer({"bootstrap.servers": corner.bootstrap})
-        producer.produce(f"{corner.prefix}orders", b"old", timestamp=int(time.time() - 2 * 86_400) * 1000)
+        decided = sandbox.decided()
+        producer = Producer({"bootstrap.servers": sandbox.bootstrap})
+        producer.produce(f"{sandbox.prefix}orders", b"old", timestamp=int(time.time() - 2 * 86_400) * 1000)
         assert producer.flush(30) == 0
-        corner.wait_decided(decided + 1, fenced.processor)
-        old = [each.reason for each in decisions_of(corner) if each.call_id == for_business_key("ship", "old")]
+        sandbox.wait_decided(decided + 1, fenced.processor)
+        old = [each.reason for each in decisions_of(sandbox) if each.call_id == for_business_key("ship", "old")]
         assert old == [Reason.EXPIRED]
 
 
 def test_an_agent_that_is_exactly_once_answers_dispatches(fenced: Fenced, tmp_path: Path) -> None:
     (tmp_path / "acting.py").write_text(ACTING)
-    corner = fenced.corner
-    corner.add_partitions("results", 7)
-    with FaustWorker(corner, "acting", tmp_path):
+    sandbox = fenced.sandbox
+    sandbox.add_partitions("results", 7)
+    with FaustWorker(sandbox, "acting", tmp_path):
         now_ms = time.time_ns() // 1_000_000
-        corner.send_all(
+        sandbox.send_all(
             call(call_id=f"acted-{number}", timeout_ms=60_000, occurred_at_ms=now_ms) for number in range(5)
         )
         # Not so many decisions in all: the agent answers what others have left open too.
-        until(lambda: len(commits_of(corner, "acted-")) == 5, "the agent's answers are committed", 90)
-    committed = commits_of(corner, "acted-")
+        until(lambda: len(commits_of(sandbox, "acted-")) == 5, "the agent's answers are committed", 90)
+    committed = commits_of(sandbox, "acted-")
     assert len({each.call_id for each in committed}) == len(committed) == 5
     assert {each.committed_outcome for each in committed} == {Outcome.SUCCESS}
 
 
-def test_a_view_never_sees_what_was_aborted(corner: Corner, tmp_path: Path) -> None:
+def test_a_view_never_sees_what_was_aborted(sandbox: Sandbox, tmp_path: Path) -> None:
     """Faust alone reads what is not committed, unless its processing_guarantee is exactly_once. The view's is not."""
-    writer = corner.transactional("writer")
-    topic, key = f"{corner.prefix}decisions", b"ghost"
+    writer = sandbox.transactional("writer")
+    topic, key = f"{sandbox.prefix}decisions", b"ghost"
     for call_id, commits in (("ghost", False), ("real", True)):
         writer.begin_transaction()
         writer.produce(topic, value_of(committed_of(call_id)), key, partition=0)
@@ -157,23 +159,23 @@ def test_a_view_never_sees_what_was_aborted(corner: Corner, tmp_path: Path) -> N
         else:
             writer.flush(60)
             writer.abort_transaction(60)
-    with FaustWorker(corner, EXAMPLE, tmp_path) as worker:
+    with FaustWorker(sandbox, EXAMPLE, tmp_path) as worker:
         assert seen_by(worker, 1) == ["real"]
 
 
-def test_a_view_never_sees_what_no_checkpoint_seals(corner: Corner, tmp_path: Path) -> None:
+def test_a_view_never_sees_what_no_checkpoint_seals(sandbox: Sandbox, tmp_path: Path) -> None:
     torn, real = (value_of(committed_of(name), sealed=name == "real") for name in ("torn", "real"))
-    corner.send_raw("decisions", [(b"k", torn), (b"k", real)])
-    with FaustWorker(corner, EXAMPLE, tmp_path) as worker:
+    sandbox.send_raw("decisions", [(b"k", torn), (b"k", real)])
+    with FaustWorker(sandbox, EXAMPLE, tmp_path) as worker:
         assert seen_by(worker, 1) == ["real"]
 
 
-def test_a_record_that_is_no_decision_stops_the_worker_each_time(corner: Corner, tmp_path: Path) -> None:
+def test_a_record_that_is_no_decision_stops_the_worker_each_time(sandbox: Sandbox, tmp_path: Path) -> None:
     """Faust alone acknowledges it and goes on."""
     good = value_of(committed_of("good"))
-    corner.send_raw("decisions", [(b"k", good), (b"k", b"no decision"), (b"k", good)])
+    sandbox.send_raw("decisions", [(b"k", good), (b"k", b"no decision"), (b"k", good)])
     for _ in range(2):
-        with FaustWorker(corner, EXAMPLE, tmp_path) as worker:
+        with FaustWorker(sandbox, EXAMPLE, tmp_path) as worker:
             assert worker.wait_exit() != 0
             assert "]@1 is no decision" in worker.said()
     assert len(worker.lines()) <= 2, "the one after the damage was never shown; the one before it may come again"
@@ -210,31 +212,31 @@ async def ship(stream):
 @pytest.mark.parametrize(
     ("topic", "guarantee"), [("decisions_topic", "at_least_once"), ("acting_on_dispatches", "exactly_once")]
 )
-def test_a_worker_commits_what_it_has_finished_and_nothing_else(corner, tmp_path, topic, guarantee):
+def test_a_worker_commits_what_it_has_finished_and_nothing_else(sandbox, tmp_path, topic, guarantee):
     for module, commit_interval in (("often", 0.2), ("never", 3600), ("joining", 3600)):
         app = SHIPPING.format(topic=topic, guarantee=guarantee, commit_interval=commit_interval)
         (tmp_path / f"{module}.py").write_text(app)
-    writer, place = corner.transactional("writer"), TopicPartition(f"{corner.prefix}decisions", 0)
+    writer, place = sandbox.transactional("writer"), TopicPartition(f"{sandbox.prefix}decisions", 0)
 
     def decide(call_id, seq, *, sealed=True, commits=True):
         """Write a decision in a transaction of its own. Returns its offset. The next one is the marker's."""
-        offset = corner.end("decisions", 0)
+        offset = sandbox.end("decisions", 0)
         writer.begin_transaction()
         writer.produce(place.topic, value_of(replace(committed_of(call_id), seq=seq), sealed=sealed), partition=0)
         writer.flush(60)
         (writer.commit_transaction if commits else writer.abort_transaction)(60)
-        until(lambda: corner.end("decisions", 0, committed=True) == offset + 2, "the marker is written")
+        until(lambda: sandbox.end("decisions", 0, committed=True) == offset + 2, "the marker is written")
         return offset
 
     def committed():
         return group.committed([place], 60)[0].offset
 
-    with closing(Consumer(corner.reader_config | {"group.id": f"{corner.prefix}view.shipping"})) as group:
+    with closing(Consumer(sandbox.reader_config | {"group.id": f"{sandbox.prefix}view.shipping"})) as group:
         # An idle worker has no lag. After `kill -9`, only what follows a running handler is repeated.
         decide("a", 1)
         decide("b", 2)
         aborted = decide("aborted", 3, commits=False)
-        with FaustWorker(corner, "often", tmp_path) as worker:
+        with FaustWorker(sandbox, "often", tmp_path) as worker:
             until(lambda: committed() == aborted + 2, "the markers and the aborted record are committed")
             before_slow = decide("c", 3)
             until(lambda: committed() == before_slow + 2, "c is committed")
@@ -247,9 +249,9 @@ def test_a_worker_commits_what_it_has_finished_and_nothing_else(corner, tmp_path
 
         # A rebalance and SIGTERM each wait for the running handler and commit it, but no unsealed decision.
         (tmp_path / "hurry").touch()
-        with FaustWorker(corner, "never", tmp_path) as worker:
+        with FaustWorker(sandbox, "never", tmp_path) as worker:
             assert seen_by(worker, 2) == ["slow", "d"]
-            with FaustWorker(corner, "joining", tmp_path) as other:
+            with FaustWorker(sandbox, "joining", tmp_path) as other:
                 until(lambda: "Worker ready" in other.said(), "the second worker has its partitions")
                 decide("e", 6)
                 last = decide("slow", 7)
@@ -285,34 +287,34 @@ app.conf.broker_commit_interval = 3600
 """
 
 
-def test_a_worker_leaves_if_its_consumer_thread_ends_during_the_last_commit(corner, tmp_path):
+def test_a_worker_leaves_if_its_consumer_thread_ends_during_the_last_commit(sandbox, tmp_path):
     (tmp_path / "slow.py").write_text(SLOW_TO_COMMIT)
-    corner.send_raw("decisions", [(b"k", value_of(committed_of("good")))])
-    with FaustWorker(corner, "slow", tmp_path) as worker:
+    sandbox.send_raw("decisions", [(b"k", value_of(committed_of("good")))])
+    with FaustWorker(sandbox, "slow", tmp_path) as worker:
         worker.wait_lines(1)
-        corner.send_raw("decisions", [(b"k", b"no decision")])
+        sandbox.send_raw("decisions", [(b"k", b"no decision")])
         assert worker.wait_exit() != 0
         assert "]@1 is no decision" in worker.said()
 
 
-def test_a_decision_of_another_version_is_read_with_the_schema_from_the_topic(corner: Corner, tmp_path: Path) -> None:
+def test_a_decision_of_another_version_is_read_with_the_schema_from_the_topic(sandbox: Sandbox, tmp_path: Path) -> None:
     newer = load_schema("decision")
     newer = {**newer, "fields": [*newer["fields"], {"name": "mood", "type": "string", "default": "", "doc": "New."}]}
     theirs = fingerprint(newer)
-    corner.send_raw("schemas", [(fingerprint_key(theirs).encode(), json.dumps(newer).encode())])
+    sandbox.send_raw("schemas", [(fingerprint_key(theirs).encode(), json.dumps(newer).encode())])
     value = SINGLE_OBJECT_MAGIC + theirs + value_of(committed_of("newer"))[FRAME_BYTES:] + b"\x08good"
-    corner.send_raw("decisions", [(b"newer", value)])
-    with FaustWorker(corner, EXAMPLE, tmp_path) as worker:
+    sandbox.send_raw("decisions", [(b"newer", value)])
+    with FaustWorker(sandbox, EXAMPLE, tmp_path) as worker:
         assert seen_by(worker, 1) == ["newer"]
 
 
 def test_where_the_topics_are_missing_the_worker_says_so_and_makes_none(
     cluster: Cluster, prefix: str, tmp_path: Path
 ) -> None:
-    with Corner(cluster, prefix, tmp_path) as corner:
-        make_orders(corner)
-        with FaustWorker(corner, EXAMPLE, tmp_path) as worker:
+    with Sandbox(cluster, prefix, tmp_path) as sandbox:
+        make_orders(sandbox)
+        with FaustWorker(sandbox, EXAMPLE, tmp_path) as worker:
             assert worker.wait_exit() != 0
             assert f"topics are missing: {prefix}decisions. `epochfence topics apply` makes them" in worker.said()
-        there = {topic for topic in corner.admin.list_topics(timeout=60).topics if topic.startswith(prefix)}
+        there = {topic for topic in sandbox.admin.list_topics(timeout=60).topics if topic.startswith(prefix)}
         assert there == {f"{prefix}orders"}

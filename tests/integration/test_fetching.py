@@ -22,7 +22,7 @@ from epochfence.settings import load_settings
 from epochfence.wire.codec import NoLookup, event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 STALL_S = 2.0
 RESULTS, TIMEOUTS = INPUT_TOPICS.index("results"), INPUT_TOPICS.index("timeouts")
@@ -47,9 +47,9 @@ def _is_a_result(message: Message) -> bool:
 class Fetching:
     """A fetcher on the inputs of partition 0, from offset 0, with a task that decides nothing."""
 
-    def __init__(self, kind: type[Consumer], corner: Corner) -> None:
-        topics = tuple(corner.prefix + topic for topic in INPUT_TOPICS)
-        config = reader_config(load_settings(topic_prefix=corner.prefix), corner.bootstrap)
+    def __init__(self, kind: type[Consumer], sandbox: Sandbox) -> None:
+        topics = tuple(sandbox.prefix + topic for topic in INPUT_TOPICS)
+        config = reader_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap)
         self.consumer = kind(config)
         self.consumer.assign([TopicPartition(topic, 0, 0) for topic in topics])
         state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(topics))
@@ -81,20 +81,20 @@ class Fetching:
 
 
 @pytest.fixture
-def corner(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Corner]:
+def sandbox(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sandbox]:
     monkeypatch.setattr(fetching, "_STALL_S", STALL_S)
-    with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
-        corner.apply()
-        yield corner
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        sandbox.apply()
+        yield sandbox
 
 
-def test_somebodys_open_transaction_is_no_damage_and_holds_up_no_other_input(corner: Corner) -> None:
-    held = Producer({"bootstrap.servers": corner.bootstrap, "transactional.id": corner.prefix + "somebody"})
+def test_somebodys_open_transaction_is_no_damage_and_holds_up_no_other_input(sandbox: Sandbox) -> None:
+    held = Producer({"bootstrap.servers": sandbox.bootstrap, "transactional.id": sandbox.prefix + "somebody"})
     held.init_transactions(30)
-    fetch = Fetching(Consumer, corner)
+    fetch = Fetching(Consumer, sandbox)
     fetch.until_at_end()
     held.begin_transaction()
-    held.produce(corner.prefix + "results", b"later", b"7", 0)
+    held.produce(sandbox.prefix + "results", b"later", b"7", 0)
     assert held.flush(30) == 0
     fetch.go_on_for(2 * STALL_S)  # twice as long as it takes to be called damaged
     fetch.until_at_end()
@@ -110,13 +110,13 @@ def test_somebodys_open_transaction_is_no_damage_and_holds_up_no_other_input(cor
     ],
 )
 def test_records_that_do_not_come_though_their_input_was_at_its_end_are_said_loudly(
-    corner: Corner, monkeypatch: pytest.MonkeyPatch, others_read_it: bool, error: type[Exception], says: str
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, others_read_it: bool, error: type[Exception], says: str
 ) -> None:
     if not others_read_it:
         monkeypatch.setattr(fetching, "can_be_read", lambda *place: False)
-    fetch = Fetching(_Deaf, corner)
+    fetch = Fetching(_Deaf, sandbox)
     fetch.until_at_end()
-    corner.send_nothing(3)
+    sandbox.send_nothing(3)
     with pytest.raises(error, match=says):
         fetch.go_on_for(30)
     assert fetch.task.merge.buffered(RESULTS) == (0, 0)
@@ -150,12 +150,12 @@ class _Damaged:
 
 @pytest.mark.parametrize("is_readable", [True, False])
 def test_a_damaged_fetch_is_read_again_and_an_unreadable_record_is_never_skipped(
-    corner: Corner, monkeypatch: pytest.MonkeyPatch, is_readable: bool
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, is_readable: bool
 ) -> None:
-    corner.send_nothing(500)
+    sandbox.send_nothing(500)
     if not is_readable:
         monkeypatch.setattr(fetching, "can_be_read", lambda *place: False)
-    fetch = Fetching(_Damaging, corner)
+    fetch = Fetching(_Damaging, sandbox)
     if is_readable:
         fetch.until_at_end_of(500)
         offsets = [record.offset for record in fetch.task.merge.take(1_000)]
@@ -184,18 +184,18 @@ class _Untold(Consumer):
 
 @pytest.mark.parametrize("kind", [Consumer, _Untold], ids=["its end was told", "its end was not told yet"])
 def test_after_a_pause_a_timeout_waits_for_a_slow_input_that_had_a_record_waiting(
-    corner: Corner, kind: type[Consumer]
+    sandbox: Sandbox, kind: type[Consumer]
 ) -> None:
-    corner.send_nothing(1)
-    fetch = Fetching(kind, corner)
-    merge, slow = fetch.task.merge, [TopicPartition(corner.prefix + "results", 0)]
+    sandbox.send_nothing(1)
+    fetch = Fetching(kind, sandbox)
+    merge, slow = fetch.task.merge, [TopicPartition(sandbox.prefix + "results", 0)]
     taken = []
     fetch.until(lambda: merge.buffered(RESULTS)[0] == 1 and not merge.waiting_for())
     fetch.until(lambda: merge.has_end(RESULTS) or kind is _Untold)
     fetch.consumer.pause(slow)  # as if it had another leader, which answers later
     time.sleep(fetching.STANDSTILL_S + 0.05)
-    corner.send_nothing(1)
-    corner.send_nothing(1, to="timeouts")
+    sandbox.send_nothing(1)
+    sandbox.send_nothing(1, to="timeouts")
     fetch.go_on()
     fetch.until(lambda: merge.position(TIMEOUTS) == 1 and not merge.waiting_for())
 
@@ -214,12 +214,12 @@ def test_after_a_pause_a_timeout_waits_for_a_slow_input_that_had_a_record_waitin
     fetch.consumer.close()
 
 
-def test_a_pause_in_the_wait_for_an_open_transaction_does_not_make_the_wait_last(corner: Corner) -> None:
-    held = corner.transactional("somebody")
-    fetch = Fetching(Consumer, corner)
+def test_a_pause_in_the_wait_for_an_open_transaction_does_not_make_the_wait_last(sandbox: Sandbox) -> None:
+    held = sandbox.transactional("somebody")
+    fetch = Fetching(Consumer, sandbox)
     fetch.until_at_end()
     held.begin_transaction()
-    held.produce(corner.prefix + "results", b"later", b"7", 0)
+    held.produce(sandbox.prefix + "results", b"later", b"7", 0)
     assert held.flush(30) == 0
     fetch.until(lambda: fetch.task.merge.waiting_for() == [RESULTS])
     time.sleep(fetching.STANDSTILL_S + 0.05)

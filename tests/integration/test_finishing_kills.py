@@ -75,4 +75,4 @@ def test_on_a_log_in_a_file(tmp_path: Path) -> None:
 @pytest.mark.integration
 def test_on_a_broker(fenced: Fenced, tmp_path: Path) -> None:
     play_all("", fenced.variables, tmp_path)
-    fenced.corner.check()
+    fenced.sandbox.check()

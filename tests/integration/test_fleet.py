@@ -17,24 +17,24 @@ from epochfence.settings import load_settings
 from epochfence.system import time_slices
 from tests.support.releases.earlier_version import environment_of, unpack_commit
 from tests.support.releases.replicas import Fleet, check_a_key_is_held, check_a_step_is_shared
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 VERSION_0_4_0 = "fecc13e"
 
 
 @pytest.fixture
-def corner(cluster, prefix, tmp_path):
-    with Corner(cluster, prefix, tmp_path, partitions=1).apply() as corner:
-        yield corner
+def sandbox(cluster, prefix, tmp_path):
+    with Sandbox(cluster, prefix, tmp_path, partitions=1).apply() as sandbox:
+        yield sandbox
 
 
-def settings_of(corner):
-    return load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=corner.prefix)
+def settings_of(sandbox):
+    return load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix)
 
 
-def start(corner, package=None):
-    processor = corner.processor()
+def start(sandbox, package=None):
+    processor = sandbox.processor()
     if package is not None:
         processor.environment = lambda: environment_of(package)
     processor.start()
@@ -42,31 +42,31 @@ def start(corner, package=None):
     return processor
 
 
-def newest_snapshot(corner):
-    with closing(ClusterArchive(settings_of(corner), corner.bootstrap).open_point_lookup()) as points:
+def newest_snapshot(sandbox):
+    with closing(ClusterArchive(settings_of(sandbox), sandbox.bootstrap).open_point_lookup()) as points:
         return points.newest_snapshot(0)
 
 
-def add_history(corner):
+def add_history(sandbox):
     """Other traffic, up to a snapshot that lies well behind all earlier decisions."""
-    goal = corner.end("decisions", 0) + 2_500
+    goal = sandbox.end("decisions", 0) + 2_500
 
     def has_snapshot():
-        decided = corner.decided()
-        corner.send_nothing(700)
-        corner.wait_decided(decided + 700)
-        found = newest_snapshot(corner)
+        decided = sandbox.decided()
+        sandbox.send_nothing(700)
+        sandbox.wait_decided(decided + 700)
+        found = newest_snapshot(sandbox)
         return found is not None and found.offset > goal
 
     until(has_snapshot, "a snapshot", 120)
 
 
-def test_open_work_of_0_4_0_is_found_from_a_snapshot(corner, tmp_path, monkeypatch):
+def test_open_work_of_0_4_0_is_found_from_a_snapshot(sandbox, tmp_path, monkeypatch):
     package = unpack_commit(VERSION_0_4_0, tmp_path / "old")
-    where = {"EPOCHFENCE_BOOTSTRAP_SERVERS": corner.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": corner.prefix}
+    where = {"EPOCHFENCE_BOOTSTRAP_SERVERS": sandbox.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": sandbox.prefix}
 
     async def leave_work():
-        async with connect(settings_of(corner)) as connection, Planner(connection, "agent") as planner:
+        async with connect(settings_of(sandbox)) as connection, Planner(connection, "agent") as planner:
             await planner.open("ship", "parcel", timeout_ms=3_600_000)
             await planner.give_up(await planner.open("reserve", "seat", runner="agent", timeout_ms=3_600_000))
 
@@ -78,7 +78,7 @@ def test_open_work_of_0_4_0_is_found_from_a_snapshot(corner, tmp_path, monkeypat
             return b"done"
 
         async with (
-            connect(settings_of(corner)) as connection,
+            connect(settings_of(sandbox)) as connection,
             ToolGateway(connection, {"ship": note}, journal=MemoryJournal()) as gateway,
             Compensator(connection, {"reserve": note}, journal=MemoryJournal()) as compensator,
             asyncio.timeout(60),
@@ -87,12 +87,12 @@ def test_open_work_of_0_4_0_is_found_from_a_snapshot(corner, tmp_path, monkeypat
             assert (gateway.has_skipped, compensator.has_skipped) == (True, True)
 
     def waiting_calls():
-        waiting = CallsNeedingAPerson(ClusterArchive(settings_of(corner), corner.bootstrap))
+        waiting = CallsNeedingAPerson(ClusterArchive(settings_of(sandbox), sandbox.bootstrap))
         waiting.refresh()
         return [story.to_json(bodies=True) for story in waiting.stories]
 
     with Fleet(tmp_path, **where) as fleet, ThreadPoolExecutor() as pool:
-        processor = start(corner, package)
+        processor = start(sandbox, package)
         new, old = pool.map(fleet.start, [None, package])
         check_a_step_is_shared(fleet, new, old, "chat")
         assert old.ask("in_step('stuck', seal, 'deed')") == "sealed"
@@ -100,13 +100,13 @@ def test_open_work_of_0_4_0_is_found_from_a_snapshot(corner, tmp_path, monkeypat
         asyncio.run(leave_work())
         for _ in range(2):  # the first start reads the log of 0.4.0, and the second its own snapshot
             processor.stop()
-            processor = start(corner)
-            add_history(corner)
-        assert {entry.tool for entry in newest_snapshot(corner).snapshot.entries} == {"seal", "ship", "reserve"}
+            processor = start(sandbox)
+            add_history(sandbox)
+        assert {entry.tool for entry in newest_snapshot(sandbox).snapshot.entries} == {"seal", "ship", "reserve"}
         asyncio.run(do_work())
         check_a_key_is_held(fleet, old, fleet.start(), "trip")
         processor.stop()
-        start(corner, package)
+        start(sandbox, package)
         check_a_step_is_shared(fleet, old, new, "later chat")
 
     with monkeypatch.context() as patched:
@@ -116,17 +116,17 @@ def test_open_work_of_0_4_0_is_found_from_a_snapshot(corner, tmp_path, monkeypat
     monkeypatch.setattr(escalated_calls, "read_listed_stories", lambda *_: None)
     assert [story["tool"] for story in from_snapshot] == ["seal"]
     assert from_snapshot == waiting_calls()
-    assert prove(ClusterArchive(settings_of(corner), corner.bootstrap), at_rest=False).findings == []
+    assert prove(ClusterArchive(settings_of(sandbox), sandbox.bootstrap), at_rest=False).findings == []
 
 
-def test_a_slow_reader_gets_each_decision_once(corner, monkeypatch):
+def test_a_slow_reader_gets_each_decision_once(sandbox, monkeypatch):
     """It falls out of the follower's feed again and again."""
     monkeypatch.setattr(kafka_feed, "_MAX_BYTES", 1_000)
-    start(corner)
+    start(sandbox)
 
     async def read():
         seqs, sent = [], 0
-        async with connect(settings_of(corner)) as connection, asyncio.timeout(120):
+        async with connect(settings_of(sandbox)) as connection, asyncio.timeout(120):
             planner = Planner(connection, "agent")
             async for batch in connection.read({}):
                 seqs += [committed.decision.seq for committed in batch.decisions]
@@ -141,38 +141,38 @@ def test_a_slow_reader_gets_each_decision_once(corner, monkeypatch):
     assert asyncio.run(read()) == list(range(1, 29))
 
 
-def test_records_that_do_not_count_at_the_end_of_the_log_block_no_call(corner):
-    start(corner)
-    producer = corner.transactional("other")
+def test_records_that_do_not_count_at_the_end_of_the_log_block_no_call(sandbox):
+    start(sandbox)
+    producer = sandbox.transactional("other")
 
     async def scene():
         async with (
-            connect(settings_of(corner)) as connection,
+            connect(settings_of(sandbox)) as connection,
             Compensator(connection, {}, journal=MemoryJournal()) as compensator,
             asyncio.timeout(60),
         ):
             await Planner(connection, "agent").cancel("call")
             await compensator.until_current()
-            ((last,),) = corner.read("decisions")
+            ((last,),) = sandbox.read("decisions")
             for end_transaction in (producer.abort_transaction, producer.commit_transaction):
                 producer.begin_transaction()
-                producer.produce(f"{corner.prefix}decisions", last.value, last.key, 0)
+                producer.produce(f"{sandbox.prefix}decisions", last.value, last.key, 0)
                 producer.flush()
                 await compensator.until_current()
                 end_transaction()
-                until(lambda: corner.end("decisions", 0) == corner.end("decisions", 0, committed=True), "its marker")
+                until(lambda: sandbox.end("decisions", 0) == sandbox.end("decisions", 0, committed=True), "its marker")
                 await compensator.until_current()
             return await connection.committed_ends()
 
     assert asyncio.run(scene()) == {0: 5}
 
 
-def test_a_catch_up_lets_other_tasks_run(corner, monkeypatch):
+def test_a_catch_up_lets_other_tasks_run(sandbox, monkeypatch):
     monkeypatch.setattr(time_slices, "_SLICE_S", 0)
     monkeypatch.setattr(time_slices, "time", SimpleNamespace(perf_counter=lambda: 0))
-    corner.send_nothing(1_500)
-    start(corner)
-    corner.wait_decided(1_500)
+    sandbox.send_nothing(1_500)
+    start(sandbox)
+    sandbox.wait_decided(1_500)
     steps_of_turn = [0]
 
     def count_calls(owner, name):
@@ -192,7 +192,7 @@ def test_a_catch_up_lets_other_tasks_run(corner, monkeypatch):
 
     async def catch_up():
         async with (
-            connect(settings_of(corner)) as connection,
+            connect(settings_of(sandbox)) as connection,
             Compensator(connection, {"reserve": undo}, journal=MemoryJournal()) as compensator,
             asyncio.timeout(60),
         ):

@@ -4,13 +4,13 @@ import pytest
 
 from tests.support.chaos.brokers import NODES
 from tests.support.chaos.catalogue import SCENARIOS
-from tests.support.chaos.theatre import act, theatre
+from tests.support.chaos.harness import inject_fault, proxied_cluster
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 
 def test_a_frozen_follower_in_the_processors_rack_hides_no_timely_result(tmp_path):
     fault = SCENARIOS["frozen-follower"]
-    with theatre(tmp_path, NODES[:2], fault.properties) as (brokers, proxy):
-        outcome = act(fault, brokers, proxy, seed=7)
+    with proxied_cluster(tmp_path, NODES[:2], fault.properties) as (brokers, proxy):
+        outcome = inject_fault(fault, brokers, proxy, seed=7)
     assert (outcome.lost, outcome.doubled, outcome.contradicted, outcome.failed) == (0, 0, 0, ""), outcome.report

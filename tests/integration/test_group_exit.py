@@ -12,28 +12,28 @@ from epochfence.log.kafka.options import sharing_reader_config
 from epochfence.log.kafka.reconnect import LastingConsumer
 from epochfence.operations import repair
 from epochfence.settings import load_settings
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def corner(cluster, prefix, tmp_path):
-    with Corner(cluster, prefix, tmp_path, partitions=2) as corner:
-        yield corner.apply()
+def sandbox(cluster, prefix, tmp_path):
+    with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox:
+        yield sandbox.apply()
 
 
 @pytest.fixture
-def settings(corner):
-    return load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=corner.prefix, watchdog=False)
+def settings(sandbox):
+    return load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix, watchdog=False)
 
 
-def members(corner, group):
-    return corner.admin.describe_consumer_groups([group])[group].result(timeout=60).members
+def members(sandbox, group):
+    return sandbox.admin.describe_consumer_groups([group])[group].result(timeout=60).members
 
 
-def late_consumer(corner, found, *, fails=False):
+def late_consumer(sandbox, found, *, fails=False):
     """A consumer whose first assignment waits in its queue. `found` gets the events that close() would have met."""
 
     class Late(Consumer):
@@ -50,7 +50,7 @@ def late_consumer(corner, found, *, fails=False):
                 return call
 
             super().subscribe(topics, **{name: counted(callback) for name, callback in callbacks.items()})
-            until(lambda: any(one.assignment.topic_partitions for one in members(corner, self.group)), "assigned")
+            until(lambda: any(one.assignment.topic_partitions for one in members(sandbox, self.group)), "assigned")
             if fails:
                 raise ClusterError("a failure before the first poll")
 
@@ -63,33 +63,33 @@ def late_consumer(corner, found, *, fails=False):
     return Late
 
 
-def test_a_view_closes_while_its_partitions_are_on_their_way(corner, settings, monkeypatch):
+def test_a_view_closes_while_its_partitions_are_on_their_way(sandbox, settings, monkeypatch):
     found, asked = [], []
-    monkeypatch.setattr(reconnect, "Consumer", late_consumer(corner, found))
-    config = sharing_reader_config(settings, corner.bootstrap, "orders")
+    monkeypatch.setattr(reconnect, "Consumer", late_consumer(sandbox, found))
+    config = sharing_reader_config(settings, sandbox.bootstrap, "orders")
     consumer = LastingConsumer(config)
-    consumer.subscribe([corner.prefix + "decisions"], lambda *told: asked.append(told), lambda *_: None)
+    consumer.subscribe([sandbox.prefix + "decisions"], lambda *told: asked.append(told), lambda *_: None)
     consumer.close()
     assert found == [0]
     assert asked == [], "a view that closes does not ask its database for positions"
-    assert members(corner, config["group.id"]) == []
+    assert members(sandbox, config["group.id"]) == []
     consumer.close()
 
 
-def test_a_repair_fails_while_its_partitions_are_on_their_way(corner, settings, monkeypatch):
+def test_a_repair_fails_while_its_partitions_are_on_their_way(sandbox, settings, monkeypatch):
     found = []
-    monkeypatch.setattr(repair, "Consumer", late_consumer(corner, found, fails=True))
+    monkeypatch.setattr(repair, "Consumer", late_consumer(sandbox, found, fails=True))
     with pytest.raises(ClusterError, match="before the first poll"):
-        repair.Repairer(settings, corner.bootstrap).repair(None, print)
+        repair.Repairer(settings, sandbox.bootstrap).repair(None, print)
     assert found == [0]
-    assert members(corner, corner.prefix + "processor") == []
+    assert members(sandbox, sandbox.prefix + "processor") == []
 
 
-def test_a_worker_fails_while_its_partitions_are_on_their_way(corner, settings, monkeypatch):
+def test_a_worker_fails_while_its_partitions_are_on_their_way(sandbox, settings, monkeypatch):
     found = []
-    monkeypatch.setattr(worker, "Consumer", late_consumer(corner, found, fails=True))
+    monkeypatch.setattr(worker, "Consumer", late_consumer(sandbox, found, fails=True))
     metrics = Metrics(Health("main-0", settings))
     with pytest.raises(ClusterError, match="before the first poll"):
-        worker.Worker(settings, corner.bootstrap, "main-0", print, lambda: False, metrics).run()
+        worker.Worker(settings, sandbox.bootstrap, "main-0", print, lambda: False, metrics).run()
     assert found == [0]
-    assert members(corner, corner.prefix + "processor") == []
+    assert members(sandbox, sandbox.prefix + "processor") == []

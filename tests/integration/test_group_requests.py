@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from tests.support.chaos.harness import proxied_cluster
 from tests.support.chaos.proxy import FIND_COORDINATOR, OFFSET_FETCH, Fault, Trap
-from tests.support.chaos.theatre import theatre
 from tests.support.processes.verbs import run_verb
 
 pytestmark = pytest.mark.integration
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module")
 def proxied_broker(tmp_path_factory):
-    with theatre(tmp_path_factory.mktemp("one"), nodes=(1,)) as (_, proxy):
+    with proxied_cluster(tmp_path_factory.mktemp("one"), nodes=(1,)) as (_, proxy):
         assert run_verb("topics", "apply", "--bootstrap-servers", proxy.bootstrap_servers).returncode == 0
         yield proxy
 

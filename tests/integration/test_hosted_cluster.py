@@ -22,7 +22,7 @@ from tests.support.processes.java_program import BUILT, FOLDER
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import ROOT, run_verb
 from tests.support.servers.cluster import Cluster, cannot
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
@@ -128,13 +128,13 @@ def test_printed_topics_are_enough_and_calls_stay_quick_after_a_silent_drop_and_
 def test_a_backlog_is_decided_once_through_a_kill(hosted, prefix, tmp_path):
     cluster = Cluster(hosted[0].bootstrap_servers, "hosted")
     settings = load_settings(skip_topic_settings="segment.bytes")
-    with Corner(cluster, prefix, tmp_path) as corner:
-        corner.apply(settings)
-        load, processor = corner.load(seed=39), corner.processor()
+    with Sandbox(cluster, prefix, tmp_path) as sandbox:
+        sandbox.apply(settings)
+        load, processor = sandbox.load(seed=39), sandbox.processor()
         for _ in range(2):
             load.wave(200)
-        corner.start_through_kills(processor, [1])
-        corner.finish(load, processor)
+        sandbox.start_through_kills(processor, [1])
+        sandbox.finish(load, processor)
 
 
 def test_the_doctor_names_a_verification_that_is_off_before_any_topic_exists(hosted, verb):

@@ -14,7 +14,7 @@ from tests.support.logs.file_clock import FastLog
 from tests.support.logs.file_log import proof_of
 from tests.support.logs.imported_log import go_on, used_log
 from tests.support.processes.verbs import run_verb
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 
 def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):
@@ -27,7 +27,7 @@ def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):
         if words == "partition 2: 0 of results":
             raise KeyboardInterrupt
 
-    with Corner(cluster, prefix, tmp_path).apply() as corner:
+    with Sandbox(cluster, prefix, tmp_path).apply() as sandbox:
         with pytest.raises(KeyboardInterrupt):
             ClusterImport(settings, bootstrap).run(ImportSource(tmp_path / "export", prefix, stop))
         where = "--bootstrap-servers", bootstrap, "--prefix", prefix
@@ -36,7 +36,7 @@ def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):
         assert b"set retention_ms before you start it" in said.stdout, said.stderr
         with pytest.raises(UsageError, match="is not empty"):
             ClusterImport(settings, bootstrap)
-        processor = corner.processor()
+        processor = sandbox.processor()
         processor.start()
         processor.wait_ready()
         with pytest.raises(UsageError, match="a processor runs"):

@@ -9,7 +9,7 @@ from tests.support.servers.fenced import Fenced
 
 
 def test_a_client_in_java_opens_commits_fences_and_compensates(fenced: Fenced) -> None:
-    done = run("Client", str(SCHEMAS), fenced.corner.bootstrap, fenced.corner.prefix)
+    done = run("Client", str(SCHEMAS), fenced.sandbox.bootstrap, fenced.sandbox.prefix)
     assert done.returncode == 0, done.stderr[-3000:]
     told = [json.loads(line) for line in done.stdout.splitlines()]
     assert [(one["call_id"], one["verdict"], one["reason"], one["live_epoch"], one["status"]) for one in told] == [
@@ -21,4 +21,4 @@ def test_a_client_in_java_opens_commits_fences_and_compensates(fenced: Fenced) -
     ]
     assert [one["committed_epoch"] for one in told] == [None, 1, None, None, 2]
     # What it wrote is what we would have read: the independent check of the topics holds over it.
-    fenced.corner.check()
+    fenced.sandbox.check()

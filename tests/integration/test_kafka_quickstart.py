@@ -26,7 +26,7 @@ def pipeline(cluster, tmp_path):
         with subprocess.Popen(command_line("publish", "--decisions"), env=variables) as publisher:
             try:
                 until(lambda: any(tmp_path.glob("epochfence/publish/*.db")), "the publisher has its topics", 90)
-                yield log.corner.prefix, variables
+                yield log.sandbox.prefix, variables
             finally:
                 publisher.kill()
 

@@ -4,7 +4,7 @@ import pytest
 
 from epochfence.agents import Fence, KeyConflictWarning, fenced, this_call
 from epochfence.settings import load_settings
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 
@@ -20,8 +20,8 @@ def test_a_key_merges_no_requests_before_or_after_its_expiry(cluster, prefix, tm
         pay(7, 100)
         return len(requests) > 1
 
-    with Corner(cluster, prefix, tmp_path, partitions=1, retention_ms=20_000) as corner:
-        processor = corner.apply().processor()
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, retention_ms=20_000) as sandbox:
+        processor = sandbox.apply().processor()
         processor.start()
         processor.wait_ready()
         settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)

@@ -25,7 +25,7 @@ from epochfence.settings import Settings, load_settings
 from epochfence.wire.codec import NoLookup, OutputDecoder
 from tests.support.logs import builders
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.integration
 
@@ -57,14 +57,14 @@ class _Forgetful(Consumer):
 
 
 @pytest.fixture
-def corner(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Corner]:
+def sandbox(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sandbox]:
     monkeypatch.setattr(reconnect, "Consumer", _Forgetful)
     monkeypatch.setattr(reconnect, "_ASK_EVERY_S", 0.3)
     _Forgetful.has_forgotten, _Forgetful.opened = [], []
-    with Corner(cluster, prefix, tmp_path, partitions=2) as corner:
-        corner.apply()
+    with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox:
+        sandbox.apply()
         _Forgetful.opened.clear()  # the set-up has read the pinned partition count
-        yield corner
+        yield sandbox
 
 
 def read(consumer: LastingConsumer, seen: list[tuple[int, int]], count: int) -> None:
@@ -73,21 +73,21 @@ def read(consumer: LastingConsumer, seen: list[tuple[int, int]], count: int) -> 
         seen += [(message.partition() or 0, message.offset() or 0) for message in messages if message.error() is None]
 
 
-def test_a_reader_that_hears_nothing_goes_on_where_it_was(corner: Corner) -> None:
-    consumer = LastingConsumer(reader_config(load_settings(topic_prefix=corner.prefix), corner.bootstrap))
-    consumer.assign([TopicPartition(corner.prefix + "results", number, 0) for number in (0, 1)])
+def test_a_reader_that_hears_nothing_goes_on_where_it_was(sandbox: Sandbox) -> None:
+    consumer = LastingConsumer(reader_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
+    consumer.assign([TopicPartition(sandbox.prefix + "results", number, 0) for number in (0, 1)])
     seen: list[tuple[int, int]] = []
     for count in (100, 200):
-        corner.send_raw("results", [(str(key).encode(), None) for key in range(100)])
+        sandbox.send_raw("results", [(str(key).encode(), None) for key in range(100)])
         read(consumer, seen, count)
         _Forgetful.has_forgotten = list(_Forgetful.opened)
     assert len(set(seen)) == 200, "each record once"
     consumer.close()
 
 
-def test_a_member_of_a_group_that_hears_nothing_joins_anew(corner: Corner) -> None:
-    settings = load_settings(topic_prefix=corner.prefix, session_timeout_ms=6_000)
-    consumer = LastingConsumer(sharing_reader_config(settings, corner.bootstrap, "view"))
+def test_a_member_of_a_group_that_hears_nothing_joins_anew(sandbox: Sandbox) -> None:
+    settings = load_settings(topic_prefix=sandbox.prefix, session_timeout_ms=6_000)
+    consumer = LastingConsumer(sharing_reader_config(settings, sandbox.bootstrap, "view"))
     seen: list[tuple[int, int]] = []
 
     def assigned(consumer: LastingConsumer, partitions: list[TopicPartition]) -> None:
@@ -96,18 +96,18 @@ def test_a_member_of_a_group_that_hears_nothing_joins_anew(corner: Corner) -> No
             partition.offset = sum(number == partition.partition for number, _ in seen)
         consumer.assign(partitions)
 
-    consumer.subscribe([corner.prefix + "results"], assigned, lambda consumer, _: consumer.unassign())
+    consumer.subscribe([sandbox.prefix + "results"], assigned, lambda consumer, _: consumer.unassign())
     for count in (100, 200):
-        corner.send_raw("results", [(str(key).encode(), None) for key in range(100)])
+        sandbox.send_raw("results", [(str(key).encode(), None) for key in range(100)])
         read(consumer, seen, count)
         _Forgetful.has_forgotten = list(_Forgetful.opened)
     assert len(set(seen)) == 200, "each record once"
     consumer.close()
 
 
-def test_a_quiet_topic_costs_no_consumer(corner: Corner) -> None:
-    consumer = LastingConsumer(reader_config(load_settings(topic_prefix=corner.prefix), corner.bootstrap))
-    consumer.assign([TopicPartition(corner.prefix + "results", 0, 0)])
+def test_a_quiet_topic_costs_no_consumer(sandbox: Sandbox) -> None:
+    consumer = LastingConsumer(reader_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
+    consumer.assign([TopicPartition(sandbox.prefix + "results", 0, 0)])
     for _ in range(40):
         consumer.take(1_000, 0.05)
     assert len(_Forgetful.opened) == 1
@@ -116,7 +116,7 @@ def test_a_quiet_topic_costs_no_consumer(corner: Corner) -> None:
 
 @pytest.mark.parametrize("is_callback_late", [False, True])
 def test_an_admin_client_that_got_no_answer_is_another_one_the_next_time(
-    corner: Corner, monkeypatch: pytest.MonkeyPatch, is_callback_late: bool
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, is_callback_late: bool
 ) -> None:
     if is_callback_late:  # a future wakes its caller before it runs its callbacks
         monkeypatch.setattr(Future, "add_done_callback", lambda *_: None)
@@ -128,7 +128,7 @@ def test_an_admin_client_that_got_no_answer_is_another_one_the_next_time(
         return opened[-1]
 
     monkeypatch.setattr(reconnect, "AdminClient", lost)
-    admin = lasting_admin(admin_config(load_settings(topic_prefix=corner.prefix), corner.bootstrap))
+    admin = lasting_admin(admin_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
     with pytest.raises(KafkaException):
         admin.describe_cluster(request_timeout=0.5).result(10)
     assert admin.describe_cluster(request_timeout=5).result(10).nodes
@@ -153,11 +153,11 @@ class _Lost(Producer):
 
 
 def test_a_new_producer_sends_the_unsent_events_of_the_old_one_in_their_order(
-    corner: Corner, monkeypatch: pytest.MonkeyPatch
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(producer_module, "Producer", _Lost)
     monkeypatch.setattr(producer_module, "_ASK_EVERY_S", 0.3)
-    producer = EventProducer(sender_config(load_settings(topic_prefix=corner.prefix), corner.bootstrap))
+    producer = EventProducer(sender_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
     told: list[tuple[KafkaError | None, int | None]] = []
 
     def delivered(error: KafkaError | None, message: Message | None) -> None:
@@ -165,25 +165,25 @@ def test_a_new_producer_sends_the_unsent_events_of_the_old_one_in_their_order(
 
     for part in range(2):
         for number in range(50):
-            producer.produce(corner.prefix + "results", b"%d" % number, b"key", part, delivered)
+            producer.produce(sandbox.prefix + "results", b"%d" % number, b"key", part, delivered)
         if part == 0:
             producer.flush(60)
             producer._producer.has_forgotten = True  # type: ignore[attr-defined]
     producer.flush(60)
     assert told == [(None, offset) for offset in range(50)] * 2
-    assert [[int(record.value or b"") for record in part] for part in corner.read("results")] == [list(range(50))] * 2
+    assert [[int(record.value or b"") for record in part] for part in sandbox.read("results")] == [list(range(50))] * 2
 
 
-def test_a_producer_that_has_sent_nothing_rests(corner: Corner) -> None:
+def test_a_producer_that_has_sent_nothing_rests(sandbox: Sandbox) -> None:
     """A connection polls it all the time. One that only reads must not take a core for that."""
-    producer = EventProducer(sender_config(load_settings(topic_prefix=corner.prefix), corner.bootstrap))
+    producer = EventProducer(sender_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
     began_s = time.monotonic()
     for _ in range(3):
         producer.poll(0.1)
     assert time.monotonic() - began_s >= 0.3
 
 
-def test_acknowledgements_go_on_after_any_error(corner: Corner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledgements_go_on_after_any_error(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     errors: list[Exception] = [RuntimeError("can't start new thread"), ClusterError("no memory")]
     fail_polls(monkeypatch, lambda: errors.pop() if errors else None)
     refused: list[type[CommittedReading]] = []
@@ -197,7 +197,7 @@ def test_acknowledgements_go_on_after_any_error(corner: Corner, monkeypatch: pyt
     monkeypatch.setattr(kafka_connection, "CommittedReading", without_thread)
 
     async def append() -> None:
-        async with connect(settings_of(corner)) as connection, asyncio.timeout(60):
+        async with connect(settings_of(sandbox)) as connection, asyncio.timeout(60):
             for number in range(3):
                 assert (await connection.append(builders.call(call_id="7"))).offset == number
             with connection.watch("7") as watch, pytest.raises(TimeoutError):  # it waits, because no processor runs
@@ -208,12 +208,12 @@ def test_acknowledgements_go_on_after_any_error(corner: Corner, monkeypatch: pyt
     assert refused
 
 
-def test_an_error_that_stays_reaches_everybody_who_waits(corner: Corner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_that_stays_reaches_everybody_who_waits(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kafka_connection, "_GIVE_UP_S", 0.1)
     fail_polls(monkeypatch, lambda: RuntimeError("can't start new thread"))
 
     async def append() -> None:
-        async with connect(settings_of(corner)) as connection, asyncio.timeout(30):
+        async with connect(settings_of(sandbox)) as connection, asyncio.timeout(30):
             with connection.watch("7") as watch:
                 for waiting in (connection.append(builders.call()), watch.next(), connection.append(builders.call())):
                     with pytest.raises(RuntimeError, match="can't start new thread"):
@@ -233,8 +233,8 @@ def fail_polls(monkeypatch: pytest.MonkeyPatch, error: Callable[[], Exception | 
     monkeypatch.setattr(EventProducer, "poll", failing)
 
 
-def settings_of(corner: Corner) -> Settings:
-    return load_settings(topic_prefix=corner.prefix, bootstrap_servers=corner.bootstrap)
+def settings_of(sandbox: Sandbox) -> Settings:
+    return load_settings(topic_prefix=sandbox.prefix, bootstrap_servers=sandbox.bootstrap)
 
 
 @pytest.mark.parametrize(
@@ -246,11 +246,11 @@ def settings_of(corner: Corner) -> Settings:
     ],
 )
 def test_a_member_of_a_group_asks_again_where_it_begins(
-    corner: Corner, monkeypatch: pytest.MonkeyPatch, code: int, times: int, error: type[Exception] | None
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, code: int, times: int, error: type[Exception] | None
 ) -> None:
-    aborted = corner.transactional("somebody")
+    aborted = sandbox.transactional("somebody")
     aborted.begin_transaction()
-    aborted.produce(corner.prefix + "decisions", b"", partition=0)
+    aborted.produce(sandbox.prefix + "decisions", b"", partition=0)
     aborted.flush(30)
     aborted.abort_transaction(30)  # so there are offsets and no decisions
     refusals = [KafkaException(KafkaError(code))] * times
@@ -262,10 +262,10 @@ def test_a_member_of_a_group_asks_again_where_it_begins(
         return ask(consumer, partition, timeout_s)
 
     monkeypatch.setattr(LastingConsumer, "get_watermark_offsets", refused)
-    config = sharing_reader_config(settings_of(corner), corner.bootstrap, "view")
+    config = sharing_reader_config(settings_of(sandbox), sandbox.bootstrap, "view")
 
     async def read() -> None:
-        reading = SharedReading(config, corner.prefix + "decisions", lambda _: {0: 2}, OutputDecoder(NoLookup()))
+        reading = SharedReading(config, sandbox.prefix + "decisions", lambda _: {0: 2}, OutputDecoder(NoLookup()))
         try:
             async with asyncio.timeout(60):
                 while (await reading.next()).next_offsets.get(0) != 2:
@@ -277,5 +277,5 @@ def test_a_member_of_a_group_asks_again_where_it_begins(
         asyncio.run(read())
         assert refusals == []
     else:
-        with pytest.raises(error, match=f"could not read {corner.prefix}decisions"):
+        with pytest.raises(error, match=f"could not read {sandbox.prefix}decisions"):
             asyncio.run(read())

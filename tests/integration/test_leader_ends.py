@@ -7,14 +7,14 @@ from epochfence.engine.timeout_gate import RESULTS, InputEnd
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import load_settings
 from epochfence.wire.schemas import INPUT_TOPICS
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 
 def test_a_leader_corrects_a_stale_end_and_a_partition_without_one_holds_no_other(cluster, prefix, tmp_path):
-    with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
-        corner.apply().send_nothing(3)
-        config = admin_config(load_settings(), corner.bootstrap)
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        sandbox.apply().send_nothing(3)
+        config = admin_config(load_settings(), sandbox.bootstrap)
         leaders = LeaderEnds(config, tuple(prefix + name for name in INPUT_TOPICS))
 
         def end_of(partition):
@@ -25,7 +25,7 @@ def test_a_leader_corrects_a_stale_end_and_a_partition_without_one_holds_no_othe
         leaders.start()
         try:
             until(lambda: end_of(0).high_watermark == 3, "the leader has answered")
-            corner.send_nothing(1)
+            sandbox.send_nothing(1)
             until(lambda: end_of(0).high_watermark == 4, "the leader has answered again")
             assert end_of(0).valid_until_s < time.monotonic(), "after a failure, no answer is valid in advance"
         finally:

@@ -14,7 +14,7 @@ from tests.support.logs.written_log import where
 from tests.support.processes.status import ANY_PORT, ports, samples
 from tests.support.processes.verbs import ROOT, environment, run_verb
 from tests.support.servers.cluster import cannot
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
@@ -79,10 +79,10 @@ def test_calls_commit_and_the_verbs_do_their_work(cluster, prefix, tmp_path, mon
     assert b"doctor" in run_verb("--help").stdout
     assert "created" in verb("topics", "apply")
     place = {"EPOCHFENCE_BOOTSTRAP_SERVERS": cluster.bootstrap_servers, "EPOCHFENCE_TOPIC_PREFIX": prefix}
-    with Corner(cluster, prefix, tmp_path) as corner:
+    with Sandbox(cluster, prefix, tmp_path) as sandbox:
         with (tmp_path / "epochfence.toml").open("a") as settings:
             settings.write('store_directory = "store"\nskip_topic_settings = ["segment.ms"]\n')
-        with corner.processor(*ANY_PORT, parent=True) as processor:
+        with sandbox.processor(*ANY_PORT, parent=True) as processor:
             processor.wait_ready()
             command, variables = [sys.executable, "-c", CLIENTS, *lowest], environment() | place
             variables["XDG_STATE_HOME"] = variables["XDG_DATA_HOME"] = str(tmp_path)
@@ -92,4 +92,4 @@ def test_calls_commit_and_the_verbs_do_their_work(cluster, prefix, tmp_path, mon
             assert "found no problem" in verb("doctor")
         verb("audit", "verify")
         verb("audit", "report", "--html", str(tmp_path / "report.html"))
-        corner.check()
+        sandbox.check()

@@ -16,7 +16,7 @@ from tests.support.logs.load import Load
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.status import ANY_PORT, asked, get, ports, samples
 from tests.support.servers.cluster import Cluster, free_port_pair
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import stays, until
 
 pytestmark = pytest.mark.integration
@@ -25,9 +25,9 @@ USAGE = 2
 
 
 @pytest.fixture
-def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
-    with Corner(cluster, prefix, tmp_path) as corner:
-        yield corner.apply()
+def sandbox(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Sandbox]:
+    with Sandbox(cluster, prefix, tmp_path) as sandbox:
+        yield sandbox.apply()
 
 
 def port_of(processor: RunningProcessor, slot: str = "main-0") -> int:
@@ -42,15 +42,15 @@ def decisions_told(port: int) -> float:
 # ---- numbers, against an own count of what is in the topics -------------------------------------------------------
 
 
-def decisions_of(corner: Corner) -> Counter[tuple[str, str]]:
+def decisions_of(sandbox: Sandbox) -> Counter[tuple[str, str]]:
     codec = Codec()
-    decoded = (codec.decode("decision", r.value) for partition in corner.read("decisions") for r in partition)
+    decoded = (codec.decode("decision", r.value) for partition in sandbox.read("decisions") for r in partition)
     return Counter((decision["reason"], decision["verdict"]) for decision in decoded)
 
 
-def table_of(corner: Corner) -> dict[str, dict[tuple[str], float]]:
+def table_of(sandbox: Sandbox) -> dict[str, dict[tuple[str], float]]:
     codec, told = Codec(), dict[str, dict[tuple[str], float]]()
-    for number, records in enumerate(corner.read("epoch-table")):
+    for number, records in enumerate(sandbox.read("epoch-table")):
         newest = {record.key: record.value for record in records if record.key != CHECKPOINT_KEY}
         calls = [codec.decode("call_record", value) for value in newest.values() if value is not None]
         for name, count in (
@@ -81,36 +81,36 @@ def is_open(call: dict[str, object]) -> bool:
     return call["status"] in ("INFLIGHT", "COMPENSATING")
 
 
-def agrees(port: int, corner: Corner) -> bool:
-    told, table = samples(port), table_of(corner)
+def agrees(port: int, sandbox: Sandbox) -> bool:
+    told, table = samples(port), table_of(sandbox)
     standing = told.get("epochfence_standing_calls", {})
     told["epochfence_standing_calls"] = {labels: count for labels, count in standing.items() if count}
     return all(told.get(name) == values for name, values in table.items())
 
 
-def waves(corner: Corner, load: Load, processor: RunningProcessor, count: int) -> None:
+def waves(sandbox: Sandbox, load: Load, processor: RunningProcessor, count: int) -> None:
     for _ in range(count):
         load.wave(20)
-    corner.wait_decided(load.total, processor)
+    sandbox.wait_decided(load.total, processor)
 
 
-def test_the_numbers_are_those_of_the_topics_also_after_aborts_and_after_a_start(corner: Corner) -> None:
-    load, processor = corner.load(seed=41), corner.processor(*ANY_PORT)
+def test_the_numbers_are_those_of_the_topics_also_after_aborts_and_after_a_start(sandbox: Sandbox) -> None:
+    load, processor = sandbox.load(seed=41), sandbox.processor(*ANY_PORT)
     processor.start()
     port = port_of(processor)
-    waves(corner, load, processor, 8)
+    waves(sandbox, load, processor, 8)
     until(lambda: decisions_told(port) == load.total, "all decisions are told")
 
     # A topic that takes no decision: what was decided is taken back, again and again.
-    corner.alter("decisions", "max.message.bytes", "100")
+    sandbox.alter("decisions", "max.message.bytes", "100")
     load.wave(20)
     until(lambda: samples(port)["epochfence_aborted_transactions_total"][()] > 2, "it has aborted some")
-    assert decisions_told(port) == load.total - undecided(corner, load)
-    corner.alter("decisions", "max.message.bytes", "8388608")
-    waves(corner, load, processor, 2)
+    assert decisions_told(port) == load.total - undecided(sandbox, load)
+    sandbox.alter("decisions", "max.message.bytes", "8388608")
+    waves(sandbox, load, processor, 2)
     until(lambda: decisions_told(port) == load.total, "all decisions are told")
     told = samples(port)
-    decided = decisions_of(corner)
+    decided = decisions_of(sandbox)
     assert told["epochfence_decisions_total"] == {("COMPENSATION_FAILED", "FENCE"): 0} | decided
     doubles = sum(count for (reason, _), count in decided.items() if reason == "DOUBLE_COMPENSATION")
     assert doubles > 0
@@ -118,55 +118,55 @@ def test_the_numbers_are_those_of_the_topics_also_after_aborts_and_after_a_start
     assert told["epochfence_orphaned_effects_total"][()] > 0
     assert told["epochfence_commit_seconds_count"][()] >= 2
     assert told["epochfence_build_info"] == {(str(RULES_VERSION), __version__): 1}
-    until(lambda: agrees(port, corner), "the calls that it tells are those of the table")
-    table = table_of(corner)
+    until(lambda: agrees(port, sandbox), "the calls that it tells are those of the table")
+    table = table_of(sandbox)
     assert all(sum(table[f"epochfence_{name}_calls"].values()) > 0 for name in ("open", "unsettled", "escalated"))
-    nothing_left = {(str(number), corner.prefix + name): 0.0 for number in range(4) for name in INPUTS}
+    nothing_left = {(str(number), sandbox.prefix + name): 0.0 for number in range(4) for name in INPUTS}
     until(lambda: samples(port)["epochfence_input_lag_records"] == nothing_left, "no lag is left")
 
     processor.kill()
     load.wave(20)  # it is read by the next one, which has counted nothing yet
-    before = load.total - corner.decided()
+    before = load.total - sandbox.decided()
     processor.start()
-    corner.wait_decided(load.total, processor)
+    sandbox.wait_decided(load.total, processor)
     until(lambda: ports(processor)["main-0"] != port, "it serves again")
     port = port_of(processor)
     until(lambda: decisions_told(port) == before, "only its own decisions are told")
-    until(lambda: agrees(port, corner), "the calls that it tells are those of the table")
+    until(lambda: agrees(port, sandbox), "the calls that it tells are those of the table")
     assert set(samples(port)["epochfence_restore_progress_ratio"].values()) == {1.0}
     assert processor.stop() == 0
-    corner.check(load)
+    sandbox.check(load)
 
 
 INPUTS = ("tool-calls", "timeouts", "results", "compensations")
 
 
-def undecided(corner: Corner, load: Load) -> int:
-    return load.total - corner.decided()
+def undecided(sandbox: Sandbox, load: Load) -> int:
+    return load.total - sandbox.decided()
 
 
-def test_lag_is_told_to_the_last_stable_offset_and_the_age_of_the_oldest_open_epoch(corner: Corner) -> None:
-    name = corner.call_id_in(2, "call")
-    corner.send(builders.call(call_id=name, occurred_at_ms=2**50))
-    processor = corner.processor(*ANY_PORT)
+def test_lag_is_told_to_the_last_stable_offset_and_the_age_of_the_oldest_open_epoch(sandbox: Sandbox) -> None:
+    name = sandbox.call_id_in(2, "call")
+    sandbox.send(builders.call(call_id=name, occurred_at_ms=2**50))
+    processor = sandbox.processor(*ANY_PORT)
     processor.start()
-    corner.wait_decided(1, processor)
+    sandbox.wait_decided(1, processor)
     port = port_of(processor)
     ages = lambda: samples(port)["epochfence_oldest_open_epoch_age_seconds"]  # noqa: E731
     until(lambda: ages().get(("2",), 0) > 0.5, "the epoch grows old")
     assert ages()["2",] < 60
     assert ages()["1",] == 0
 
-    somebody = corner.transactional("somebody")
+    somebody = sandbox.transactional("somebody")
     somebody.begin_transaction()
-    somebody.produce(corner.prefix + "results", b"open", name.encode())
+    somebody.produce(sandbox.prefix + "results", b"open", name.encode())
     somebody.flush(30)
     lag = lambda: samples(port).get("epochfence_input_lag_records", {})  # noqa: E731
-    until(lambda: lag().get(("2", corner.prefix + "results")) == 0, "what is in an open transaction is no lag")
-    corner.send_raw("results", [(name.encode(), b"behind it")])
-    stays(lambda: lag()["2", corner.prefix + "results"] == 0, "nor is what lies behind it", for_s=2.5)
+    until(lambda: lag().get(("2", sandbox.prefix + "results")) == 0, "what is in an open transaction is no lag")
+    sandbox.send_raw("results", [(name.encode(), b"behind it")])
+    stays(lambda: lag()["2", sandbox.prefix + "results"] == 0, "nor is what lies behind it", for_s=2.5)
     somebody.commit_transaction(30)
-    corner.wait_decided(3, processor)
+    sandbox.wait_decided(3, processor)
 
     until(lambda: set(lag().values()) == {0.0}, "no lag is left")
     assert set(samples(port)["epochfence_input_lag_seconds"].values()) == {0.0}, "a commit marker does not wait"
@@ -176,13 +176,13 @@ def test_lag_is_told_to_the_last_stable_offset_and_the_age_of_the_oldest_open_ep
 # ---- ready, live --------------------------------------------------------------------------------------------------
 
 
-def test_ready_says_what_it_waits_for_while_a_partition_is_being_restored(corner: Corner) -> None:
-    corner.send(builders.call(call_id=corner.call_id_in(0, "call"), occurred_at_ms=2**50))
-    somebody = corner.transactional("somebody")
+def test_ready_says_what_it_waits_for_while_a_partition_is_being_restored(sandbox: Sandbox) -> None:
+    sandbox.send(builders.call(call_id=sandbox.call_id_in(0, "call"), occurred_at_ms=2**50))
+    somebody = sandbox.transactional("somebody")
     somebody.begin_transaction()
-    somebody.produce(corner.prefix + "decisions", b"not committed", b"7", 2)
+    somebody.produce(sandbox.prefix + "decisions", b"not committed", b"7", 2)
     somebody.flush(30)
-    processor = corner.processor(*ANY_PORT)
+    processor = sandbox.processor(*ANY_PORT)
     processor.start()
     port = port_of(processor)
     waits = ["partitions are restored", "partition 2 is not restored yet", "partition 3 is not restored yet"]
@@ -196,13 +196,13 @@ def test_ready_says_what_it_waits_for_while_a_partition_is_being_restored(corner
     assert processor.stop() == 0
 
 
-def test_a_halted_partition_is_not_ready_and_says_why(corner: Corner) -> None:
-    name = corner.call_id_in(1, "bad")
-    processor = corner.broken_processor(name)
+def test_a_halted_partition_is_not_ready_and_says_why(sandbox: Sandbox) -> None:
+    name = sandbox.call_id_in(1, "bad")
+    processor = sandbox.broken_processor(name)
     processor.start(*ANY_PORT)
     port = port_of(processor)
     until(lambda: asked(port, "/ready")[0] == 200, "it is ready")
-    corner.send(builders.call(call_id=name, occurred_at_ms=2**50))
+    sandbox.send(builders.call(call_id=name, occurred_at_ms=2**50))
     until(lambda: asked(port, "/ready")[0] == 503, "it is not ready any more")
     _, body = asked(port, "/ready")
     assert len(body["why"]) == 1
@@ -212,11 +212,11 @@ def test_a_halted_partition_is_not_ready_and_says_why(corner: Corner) -> None:
     assert processor.stop() == 0
 
 
-def test_a_watchdogs_timeouts_are_counted(corner: Corner) -> None:
-    corner.set(watchdog=True, watchdog_grace_ms=100)
-    processor = corner.processor(*ANY_PORT)
+def test_a_watchdogs_timeouts_are_counted(sandbox: Sandbox) -> None:
+    sandbox.set(watchdog=True, watchdog_grace_ms=100)
+    processor = sandbox.processor(*ANY_PORT)
     processor.start()
-    corner.send(builders.call(call_id="late", occurred_at_ms=2**50, timeout_ms=1))
+    sandbox.send(builders.call(call_id="late", occurred_at_ms=2**50, timeout_ms=1))
     port = port_of(processor)
     asks = lambda: samples(port)["epochfence_watchdog_timeouts_total"][()]  # noqa: E731
     until(lambda: asks() > 0, "it is counted")
@@ -226,9 +226,9 @@ def test_a_watchdogs_timeouts_are_counted(corner: Corner) -> None:
 # ---- where it listens ---------------------------------------------------------------------------------------------
 
 
-def test_each_worker_of_several_has_a_port_of_its_own(corner: Corner) -> None:
+def test_each_worker_of_several_has_a_port_of_its_own(sandbox: Sandbox) -> None:
     port = free_port_pair()
-    run = corner.processor("--workers", "2", "--metrics-address", f"127.0.0.1:{port}")
+    run = sandbox.processor("--workers", "2", "--metrics-address", f"127.0.0.1:{port}")
     run.start()
     until(lambda: get(port, "/ready")[0] == 200 and get(port + 1, "/ready")[0] == 200, "both are ready")
     owned = [asked(port + worker, "/ready")[1]["partitions"] for worker in (0, 1)]
@@ -237,11 +237,11 @@ def test_each_worker_of_several_has_a_port_of_its_own(corner: Corner) -> None:
     assert run.stop() == 0
 
 
-def test_an_address_that_was_asked_for_and_is_taken_is_said_in_a_line(corner: Corner) -> None:
-    first = corner.processor(*ANY_PORT, slot="one")
+def test_an_address_that_was_asked_for_and_is_taken_is_said_in_a_line(sandbox: Sandbox) -> None:
+    first = sandbox.processor(*ANY_PORT, slot="one")
     first.start()
     taken = port_of(first, "one-0")
-    second = corner.processor("--metrics-address", f"127.0.0.1:{taken}", slot="two")
+    second = sandbox.processor("--metrics-address", f"127.0.0.1:{taken}", slot="two")
     second.start()
     assert second.wait_exit() == USAGE
     said = [line for line in second.stderr.read_text("utf-8").splitlines() if not line.startswith("{")]
@@ -249,8 +249,8 @@ def test_an_address_that_was_asked_for_and_is_taken_is_said_in_a_line(corner: Co
     assert f"metrics_address: 127.0.0.1:{taken} cannot be bound" in said[0]
 
 
-def test_nothing_is_served_where_the_address_is_empty(corner: Corner) -> None:
-    processor = corner.processor("--metrics-address", "")
+def test_nothing_is_served_where_the_address_is_empty(sandbox: Sandbox) -> None:
+    processor = sandbox.processor("--metrics-address", "")
     processor.start()
     processor.wait_ready()
     assert ports(processor) == {}

@@ -14,14 +14,14 @@ from tests.support.releases.replicas import (
     check_a_step_is_shared,
     check_late_effect_is_removed,
 )
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 
 @pytest.fixture
 def fleet(cluster, prefix, tmp_path):
     where = {"EPOCHFENCE_BOOTSTRAP_SERVERS": cluster.bootstrap_servers, "EPOCHFENCE_TOPIC_PREFIX": prefix}
-    with Corner(cluster, prefix, tmp_path, partitions=1).apply() as corner, Fleet(tmp_path, **where) as fleet:
-        processor = corner.processor()
+    with Sandbox(cluster, prefix, tmp_path, partitions=1).apply() as sandbox, Fleet(tmp_path, **where) as fleet:
+        processor = sandbox.processor()
         processor.start()
         processor.wait_ready()
         yield fleet

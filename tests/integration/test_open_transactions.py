@@ -13,75 +13,75 @@ from tests.support.independent.codec import Codec
 from tests.support.logs import builders
 from tests.support.processes.status import ANY_PORT, ports, samples
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
-    with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
-        yield corner.apply()
+def sandbox(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Sandbox]:
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        yield sandbox.apply()
 
 
-def open_transaction(corner: Corner):
-    sender = corner.transactional("mailer")
+def open_transaction(sandbox: Sandbox):
+    sender = sandbox.transactional("mailer")
     sender.begin_transaction()
-    sender.produce(corner.prefix + "results", b"aborted", b"mail", 0)
+    sender.produce(sandbox.prefix + "results", b"aborted", b"mail", 0)
     assert sender.flush(30) == 0
     return sender
 
 
-def verdicts(corner: Corner, call_id: bytes) -> list[str]:
-    codec, (records,) = Codec(), corner.read("decisions")
+def verdicts(sandbox: Sandbox, call_id: bytes) -> list[str]:
+    codec, (records,) = Codec(), sandbox.read("decisions")
     return [codec.decode("decision", record.value)["verdict"] for record in records if record.key == call_id]
 
 
-def test_a_timely_result_commits_after_the_watchdog_and_a_crash_and_the_producer_is_named(corner: Corner) -> None:
-    corner.set(watchdog=True, watchdog_grace_ms=500)
-    sender = open_transaction(corner)
-    corner.send(builders.call(call_id="timely", timeout_ms=100, occurred_at_ms=2**50))
-    corner.send(builders.result(1, call_id="timely"))
-    processor = corner.processor(*ANY_PORT)
+def test_a_timely_result_commits_after_the_watchdog_and_a_crash_and_the_producer_is_named(sandbox: Sandbox) -> None:
+    sandbox.set(watchdog=True, watchdog_grace_ms=500)
+    sender = open_transaction(sandbox)
+    sandbox.send(builders.call(call_id="timely", timeout_ms=100, occurred_at_ms=2**50))
+    sandbox.send(builders.result(1, call_id="timely"))
+    processor = sandbox.processor(*ANY_PORT)
     processor.start()
     processor.wait_ready()
     port = ports(processor)["main-0"]
     until(lambda: any(samples(port).get("epochfence_timeout_wait_seconds", {}).values()), "a timeout waits")
-    corner.send(builders.call(call_id="other", timeout_ms=600_000, occurred_at_ms=2**50))
-    corner.wait_decided(2, processor)
+    sandbox.send(builders.call(call_id="other", timeout_ms=600_000, occurred_at_ms=2**50))
+    sandbox.wait_decided(2, processor)
 
-    findings = examine(load_settings(topic_prefix=corner.prefix), corner.bootstrap).findings
+    findings = examine(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap).findings
     until(lambda: bool(samples(port).get("epochfence_open_transaction_seconds")), "the metric names the producer")
     ((partition, producer_id, topic, transactional_id),) = samples(port)["epochfence_open_transaction_seconds"]
-    assert (topic, partition, transactional_id) == (corner.prefix + "results", "0", corner.prefix + "mailer")
+    assert (topic, partition, transactional_id) == (sandbox.prefix + "results", "0", sandbox.prefix + "mailer")
     line = next(line for line in processor.stderr.read_text().splitlines() if "blocks an input" in line)
     assert json.loads(line).items() >= {"topic": topic, "partition": 0, "producer_id": producer_id}.items()
     (finding,) = [one for one in findings if one.kind in (DiagnosisKind.OPEN_TRANSACTION, DiagnosisKind.STANDSTILL)]
     assert finding.about == f"{topic}[0]"
     assert f"producer {producer_id} (transactional id {transactional_id})" in finding.sentence
-    assert f"{corner.prefix}timeouts[0]" in finding.sentence
+    assert f"{sandbox.prefix}timeouts[0]" in finding.sentence
 
     processor.kill()
-    corner.send(builders.call(call_id="after the crash", timeout_ms=600_000, occurred_at_ms=2**50))
+    sandbox.send(builders.call(call_id="after the crash", timeout_ms=600_000, occurred_at_ms=2**50))
     processor.start()
-    corner.wait_decided(3, processor)
+    sandbox.wait_decided(3, processor)
     sender.abort_transaction(30)
-    corner.wait_decided(5, processor)
-    assert verdicts(corner, b"timely")[:3] == ["OPEN", "COMMIT", "REJECT"]
+    sandbox.wait_decided(5, processor)
+    assert verdicts(sandbox, b"timely")[:3] == ["OPEN", "COMMIT", "REJECT"]
 
 
-def test_the_wait_ends_at_its_bound_and_says_so(corner: Corner) -> None:
-    corner.set(max_timeout_wait_ms=1_000)
-    sender = open_transaction(corner)
-    corner.send(builders.call(call_id="silent", occurred_at_ms=2**50))
-    corner.send(builders.timeout(1, call_id="silent"))
-    processor = corner.processor(*ANY_PORT)
+def test_the_wait_ends_at_its_bound_and_says_so(sandbox: Sandbox) -> None:
+    sandbox.set(max_timeout_wait_ms=1_000)
+    sender = open_transaction(sandbox)
+    sandbox.send(builders.call(call_id="silent", occurred_at_ms=2**50))
+    sandbox.send(builders.timeout(1, call_id="silent"))
+    processor = sandbox.processor(*ANY_PORT)
     processor.start()
-    corner.wait_decided(2, processor)
-    assert verdicts(corner, b"silent") == ["OPEN", "FENCE"]
+    sandbox.wait_decided(2, processor)
+    assert verdicts(sandbox, b"silent") == ["OPEN", "FENCE"]
     assert samples(ports(processor)["main-0"])["epochfence_expired_timeout_waits_total"] == {(): 1}
     assert "timeouts stop waiting for an open transaction" in processor.stderr.read_text()
     sender.abort_transaction(30)
     assert processor.stop() == 0
-    corner.check()
+    sandbox.check()

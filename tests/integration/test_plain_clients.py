@@ -23,8 +23,8 @@ from tests.support.logs.memory_archive import DECISIONS, MemoryArchive
 from tests.support.markdown import blocks
 from tests.support.processes import tutorial
 from tests.support.processes.verbs import ROOT, environment, run_verb
-from tests.support.servers.corner import Corner
 from tests.support.servers.fenced import fence
+from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ def log(cluster, tmp_path_factory):
 
 def programs_of(page, log):
     text = (ROOT / "docs/clients" / page).read_text("utf-8")
-    return [tutorial.with_prefix(program, log.corner.prefix) for program in blocks(text, "python")]
+    return [tutorial.with_prefix(program, log.sandbox.prefix) for program in blocks(text, "python")]
 
 
 def test_the_page_produces_an_event_and_consumes_its_decision(log, monkeypatch):
@@ -86,7 +86,7 @@ def test_the_pages_view_equals_the_backend(log, tmp_path):
                 with agent.step(name, step=1, tool_call_id="a"), suppress(NotDone, DeclinedError):
                     await order(name)
             await asyncio.to_thread(publish)
-            log.corner.add_partitions("outcomes", 7)
+            log.sandbox.add_partitions("outcomes", 7)
             await agent.rollback("rolled back")
 
     asyncio.run(scene())
@@ -94,7 +94,7 @@ def test_the_pages_view_equals_the_backend(log, tmp_path):
     assert kept.returncode == 0, kept.stderr
     publish()
     assert backend.keys() == {"good", "kept"}
-    assert not any(log.corner.end("outcomes", number) for number in range(4, 7)), "a key stays in its partition"
+    assert not any(log.sandbox.end("outcomes", number) for number in range(4, 7)), "a key stays in its partition"
 
     def column(query):
         with closing(sqlite3.connect(tmp_path / "view.db")) as database, suppress(sqlite3.OperationalError):
@@ -112,19 +112,19 @@ def test_the_pages_view_equals_the_backend(log, tmp_path):
 
 def test_misrouted_successes_are_named_everywhere_and_can_be_undone(log):
     seats, tokens = set(), {}
-    wrong_partitions = {log.corner.call_id_in(0, "misrouted"): 1, "stray": 4}
+    wrong_partitions = {log.sandbox.call_id_in(0, "misrouted"): 1, "stray": 4}
 
     async def release(run):
         tokens[run.call_id] = run.token
         seats.discard(run.call_id)
 
     def book_late_and_ask_everyone():
-        log.corner.add_partitions("results", 5)
-        producer = Producer({"bootstrap.servers": log.corner.bootstrap})
+        log.sandbox.add_partitions("results", 5)
+        producer = Producer({"bootstrap.servers": log.sandbox.bootstrap})
         for call_id, partition in wrong_partitions.items():
             seats.add(call_id)
             late = builders.result(1, call_id=call_id, incarnation=tokens[call_id].incarnation, source="slow-gateway")
-            producer.produce(log.corner.prefix + "results", encode_event(late), call_id, partition)
+            producer.produce(log.sandbox.prefix + "results", encode_event(late), call_id, partition)
         assert producer.flush(30) == 0
         words = ("MISROUTED", "EXTRA_PARTITION", "slow-gateway", "partitioner=murmur2_random")
         until(lambda: all(word in log.processor.stderr.read_text() for word in words), "the processor logs both")
@@ -167,7 +167,7 @@ def test_a_group_skips_void_decisions_right_after_its_offset_and_stops_at_a_loss
     values = [record.value for record in archive.topics[DECISIONS]]
     unsealed = replace(OutputDecoder(NoLookup()).decision(values[2]), call_id="void")
     void = [values[3], frame("decision") + encode_body("decision", unsealed)]  # the end of a run, and a beginning
-    create_topic(Corner(cluster, prefix, tmp_path).admin, prefix + "decisions")
+    create_topic(Sandbox(cluster, prefix, tmp_path).admin, prefix + "decisions")
     producer = Producer({"bootstrap.servers": cluster.bootstrap_servers})
     for value in (*values[:2], *void, *values[2:4], *values[6:]):
         producer.produce(prefix + "decisions", value)
@@ -184,9 +184,9 @@ def test_a_group_skips_void_decisions_right_after_its_offset_and_stops_at_a_loss
 
 
 def test_a_commit_after_the_group_has_moved_on_is_no_error(log):
-    log.corner.send(builders.timeout(1, call_id="for the slow consumer"))
+    log.sandbox.send(builders.timeout(1, call_id="for the slow consumer"))
     slow = {"session.timeout.ms": 6_000, "max.poll.interval.ms": 6_000}
-    config = consumer_config(log.corner.prefix + "slow", log.settings)
+    config = consumer_config(log.sandbox.prefix + "slow", log.settings)
     with closing(Consumer(config | slow)) as first, closing(Consumer(config)) as second:
         decisions = SealedConsumer(first, log.settings)
         assert decisions.poll(60)
@@ -199,9 +199,9 @@ def test_an_idle_group_passes_markers_and_aborted_records_but_no_unsealed_decisi
     for number in range(3):
         archive.say(builders.call(call_id=f"{number}a"), builders.call(call_id=f"{number}b"))
     values = [record.value for record in archive.topics[DECISIONS]]
-    corner = Corner(cluster, prefix, tmp_path)
+    sandbox = Sandbox(cluster, prefix, tmp_path)
     place = TopicPartition(prefix + "decisions", 0)
-    create_topic(corner.admin, place.topic)
+    create_topic(sandbox.admin, place.topic)
     producer = Producer({"bootstrap.servers": cluster.bootstrap_servers, "transactional.id": prefix})
     producer.init_transactions(60)
     settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)

@@ -9,7 +9,7 @@ from epochfence.clients import connect
 from epochfence.errors import LogError
 from epochfence.settings import load_settings
 from tests.support.logs import builders
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 
@@ -17,7 +17,7 @@ def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_r
     chance, reads = random.Random(1), []
 
     async def search():
-        async with connect(load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=prefix)) as connection:
+        async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
             sealed, points, records = [], connection._points, connection._points._records
             async for batch in connection.read({}):
                 sealed += batch.decisions
@@ -33,16 +33,16 @@ def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_r
                 assert points.decision(0, found.decision.seq) == found
             assert len(reads) < 45
 
-    with Corner(cluster, prefix, tmp_path, partitions=1, commit_interval_ms=5_000) as corner:
-        corner.apply().send_nothing(sent := 9_000)
-        processor = corner.torn_processor("early")
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, commit_interval_ms=5_000) as sandbox:
+        sandbox.apply().send_nothing(sent := 9_000)
+        processor = sandbox.torn_processor("early")
         processor.start()
-        until(lambda: corner.sealed() == sent, "all that was sent is decided")
-        assert sum(map(len, corner.read("decisions"))) > sent, "some decisions are void"
+        until(lambda: sandbox.sealed() == sent, "all that was sent is decided")
+        assert sum(map(len, sandbox.read("decisions"))) > sent, "some decisions are void"
         for more in (1, 1, 200, 1, 3, 1):
-            corner.send_nothing(more)
+            sandbox.send_nothing(more)
             sent += more
-            until(lambda sent=sent: corner.sealed() == sent, "all that was sent is decided")
+            until(lambda sent=sent: sandbox.sealed() == sent, "all that was sent is decided")
         assert processor.stop() == 0, processor.excerpt()
         asyncio.run(search())
 
@@ -52,7 +52,7 @@ def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
     reads = []
 
     async def search():
-        async with connect(load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=prefix)) as connection:
+        async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
             records = connection._points._records
             connection._points._records = lambda *place: reads.append(place) or records(*place)
             assert await asyncio.gather(*(connection.tool_call(0, offset) for offset in range(200))) == calls
@@ -60,6 +60,6 @@ def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
             with pytest.raises(LogError, match="is no ToolCall"):
                 await connection.tool_call(0, 200)
 
-    with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
-        corner.apply().send_all(calls)
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        sandbox.apply().send_all(calls)
         asyncio.run(search())

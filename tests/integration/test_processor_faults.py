@@ -21,7 +21,7 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import run_verb
 from tests.support.programs.leaving_processor import EARLY
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import NOTHING, Corner
+from tests.support.servers.sandbox import NOTHING, Sandbox
 from tests.support.waiting import stays, until
 
 pytestmark = pytest.mark.integration
@@ -30,35 +30,35 @@ CLUSTER, LOG_CONTRADICTS, FENCED = 3, 4, 5
 
 
 @pytest.fixture
-def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
-    with Corner(cluster, prefix, tmp_path) as corner:
-        yield corner.apply()
+def sandbox(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Sandbox]:
+    with Sandbox(cluster, prefix, tmp_path) as sandbox:
+        yield sandbox.apply()
 
 
-def test_a_load_through_two_kills_a_stop_past_the_session_and_a_worker_that_comes_and_goes(corner: Corner) -> None:
-    load = corner.load(seed=1)
-    first, second = corner.processor(slot="first"), corner.processor(slot="second")
+def test_a_load_through_two_kills_a_stop_past_the_session_and_a_worker_that_comes_and_goes(sandbox: Sandbox) -> None:
+    load = sandbox.load(seed=1)
+    first, second = sandbox.processor(slot="first"), sandbox.processor(slot="second")
     with pouring(load, new_calls=6, pause_s=0.1):
-        corner.start_through_kills(first, (200, 500))
-        corner.wait_decided(800, first)
+        sandbox.start_through_kills(first, (200, 500))
+        sandbox.wait_decided(800, first)
 
         second.start()
         theirs = second.wait_ready()
         assert len(theirs) == 2, "it has got its half of the four partitions"
-        corner.wait_decided(1_100, first)
+        sandbox.wait_decided(1_100, first)
         first.suspend()
         # Nothing tells the second worker but the session timeout.
         assert second.wait_ready(times=2) == [0, 1, 2, 3]
-        corner.wait_decided(corner.decided() + 1, second)
+        sandbox.wait_decided(sandbox.decided() + 1, second)
         first.resume()
         come_back_or_start_again(first)
         until(lambda: len(second.readies()[-1]) == 2, "the first worker has its half again")
         assert second.stop() == 0, second.excerpt()
         until(lambda: first.readies()[-1] == [0, 1, 2, 3], "the first worker has all of them")
         until(lambda: load.total > 2_500, "a few thousand events")
-    corner.wait_decided(load.total, first)
+    sandbox.wait_decided(load.total, first)
     assert first.stop() == 0, first.excerpt()
-    report = corner.check(load)
+    report = sandbox.check(load)
     assert load.aborted > 0
     for reason in ("MISROUTED", "UNDECODABLE", "OVERSIZED", "EXPIRED", "MALFORMED", "DOUBLE_COMPENSATION"):
         assert report.counts[f"reason {reason}"] > 0, f"the load had no {reason}"
@@ -76,10 +76,10 @@ def come_back_or_start_again(processor: RunningProcessor) -> None:
         processor.wait_ready()
 
 
-def test_kill_9_at_each_step_of_a_commit(corner: Corner) -> None:
-    load = corner.load(seed=2)
+def test_kill_9_at_each_step_of_a_commit(sandbox: Sandbox) -> None:
+    load = sandbox.load(seed=2)
     for point in ("fetched", "begin", "offsets", "pending", "commit", "committed"):
-        victim = corner.held_processor(point)
+        victim = sandbox.held_processor(point)
         victim.start()
         victim.wait_ready()
         victim.hold()
@@ -89,9 +89,9 @@ def test_kill_9_at_each_step_of_a_commit(corner: Corner) -> None:
         victim.kill()
         victim.release()
     load.finish()
-    processor = corner.processor()
+    processor = sandbox.processor()
     processor.start()
-    corner.finish(load, processor)
+    sandbox.finish(load, processor)
 
 
 @pytest.mark.parametrize(
@@ -102,21 +102,21 @@ def test_kill_9_at_each_step_of_a_commit(corner: Corner) -> None:
     ],
 )
 def test_a_zombie_that_wakes_up_when_another_has_its_partitions_decides_nothing(
-    corner: Corner, point: str, exit_code: int | None
+    sandbox: Sandbox, point: str, exit_code: int | None
 ) -> None:
-    load = corner.load(seed=3)
-    zombie, heir = corner.held_processor(point, slot="zombie"), corner.processor(slot="heir")
+    load = sandbox.load(seed=3)
+    zombie, heir = sandbox.held_processor(point, slot="zombie"), sandbox.processor(slot="heir")
     zombie.start()
     zombie.wait_ready()
     load.wave(16)
-    corner.wait_decided(load.total, zombie)
+    sandbox.wait_decided(load.total, zombie)
     zombie.hold()
-    corner.send(builders.call(call_id="the last one that it has read", occurred_at_ms=2**50))
+    sandbox.send(builders.call(call_id="the last one that it has read", occurred_at_ms=2**50))
     until(zombie.is_held, f"it stands at {point}")
     zombie.suspend()
     heir.start()
     assert heir.wait_ready() == [0, 1, 2, 3]
-    corner.wait_decided(load.total + 1, heir)
+    sandbox.wait_decided(load.total + 1, heir)
     zombie.release()
     zombie.resume()
     if exit_code is None:
@@ -126,19 +126,19 @@ def test_a_zombie_that_wakes_up_when_another_has_its_partitions_decides_nothing(
         zombie.start()
         zombie.wait_ready()
     load.finish()
-    corner.wait_decided(load.total + 1)
+    sandbox.wait_decided(load.total + 1)
     assert heir.stop() == 0
     assert zombie.stop() == 0
-    assert corner.check().counts["decisions"] == load.total + 1
+    assert sandbox.check().counts["decisions"] == load.total + 1
 
 
-def test_a_zombie_does_not_take_its_own_unanswered_join_for_another_process(corner: Corner) -> None:
+def test_a_zombie_does_not_take_its_own_unanswered_join_for_another_process(sandbox: Sandbox) -> None:
     """The coordinator lists a member's new id at once. The member learns it when the rebalance is over."""
-    zombie, heir = corner.held_processor("pending", slot="zombie"), corner.held_processor("fetched", slot="heir")
+    zombie, heir = sandbox.held_processor("pending", slot="zombie"), sandbox.held_processor("fetched", slot="heir")
     zombie.start()
     zombie.wait_ready()
     zombie.hold()
-    corner.send(builders.call(call_id="first", occurred_at_ms=2**50))
+    sandbox.send(builders.call(call_id="first", occurred_at_ms=2**50))
     until(zombie.is_held, "its offsets are pending")
     zombie.suspend()
     heir.hold()
@@ -149,39 +149,39 @@ def test_a_zombie_does_not_take_its_own_unanswered_join_for_another_process(corn
     zombie.release()
     assert zombie.wait_exit() == CLUSTER, zombie.excerpt()
     heir.release()
-    corner.wait_decided(1, heir)
+    sandbox.wait_decided(1, heir)
     assert heir.stop() == 0
-    assert corner.check().counts["decisions"] == 1
+    assert sandbox.check().counts["decisions"] == 1
 
 
-def test_transactions_that_the_cluster_refuses_are_undone_and_decided_again(corner: Corner) -> None:
-    load = corner.load(seed=4)
-    processor = corner.processor()
+def test_transactions_that_the_cluster_refuses_are_undone_and_decided_again(sandbox: Sandbox) -> None:
+    load = sandbox.load(seed=4)
+    processor = sandbox.processor()
     processor.start()
     processor.wait_ready()
     with pouring(load, new_calls=6, pause_s=0.05):
         for _ in range(3):
-            corner.wait_decided(corner.decided() + 100, processor)
+            sandbox.wait_decided(sandbox.decided() + 100, processor)
             aborts = aborted(processor)
-            corner.alter("decisions", "max.message.bytes", "100")
+            sandbox.alter("decisions", "max.message.bytes", "100")
             until(lambda aborts=aborts: aborted(processor) > aborts + 2, "it has aborted some")  # type: ignore[misc]
-            corner.alter("decisions", "max.message.bytes", "8388608")
-    corner.finish(load, processor)
+            sandbox.alter("decisions", "max.message.bytes", "8388608")
+    sandbox.finish(load, processor)
 
 
 @pytest.mark.parametrize(("moment", "has_void"), [("early", True), ("late", False)])
 def test_after_an_abort_the_log_tells_what_became_of_the_transaction(
     cluster: Cluster, prefix: str, tmp_path: Path, moment: str, has_void: bool
 ) -> None:
-    with Corner(cluster, prefix, tmp_path, partitions=1, commit_interval_ms=5_000) as corner:
-        corner.apply().send_nothing(9_000)  # so many that they are handed over before the commit
-        processor = corner.torn_processor(moment)
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, commit_interval_ms=5_000) as sandbox:
+        sandbox.apply().send_nothing(9_000)  # so many that they are handed over before the commit
+        processor = sandbox.torn_processor(moment)
         processor.start()
-        until(lambda: corner.sealed() == 9_000, "all that was sent is decided")
+        until(lambda: sandbox.sealed() == 9_000, "all that was sent is decided")
         until(lambda: "the log has a part" in processor.stderr.read_text("utf-8"), "it has looked at the log")
         assert processor.stop() == 0, processor.excerpt()
-        assert (sum(map(len, corner.read("decisions"))) > 9_000) is has_void, "what became visible too early is void"
-        verified = run_verb("audit", "verify", "--bootstrap-servers", corner.bootstrap, "--prefix", prefix)
+        assert (sum(map(len, sandbox.read("decisions"))) > 9_000) is has_void, "what became visible too early is void"
+        verified = run_verb("audit", "verify", "--bootstrap-servers", sandbox.bootstrap, "--prefix", prefix)
         assert verified.returncode == 0, verified.stdout.decode()
 
 
@@ -195,43 +195,43 @@ def test_after_an_abort_the_log_tells_what_became_of_the_transaction(
 def test_a_stop_whose_commit_is_aborted_leaves_nothing_undecided_behind(
     cluster: Cluster, prefix: str, tmp_path: Path, step: str, calls: int
 ) -> None:
-    with Corner(
+    with Sandbox(
         cluster, prefix, tmp_path, partitions=2, commit_interval_ms=5_000, transaction_timeout_ms=10_000
-    ) as corner:
-        names = [corner.call_id_in(partition, f"{number}") for number in range(calls) for partition in range(2)]
-        corner.apply().send_all(builders.call(call_id=name, occurred_at_ms=2**50) for name in names)
-        leaving, processor = corner.leaving_processor(step), corner.processor()
+    ) as sandbox:
+        names = [sandbox.call_id_in(partition, f"{number}") for number in range(calls) for partition in range(2)]
+        sandbox.apply().send_all(builders.call(call_id=name, occurred_at_ms=2**50) for name in names)
+        leaving, processor = sandbox.leaving_processor(step), sandbox.processor()
         leaving.start()
         assert leaving.wait_exit() == 0, leaving.excerpt()
         assert "aborted while" in leaving.stderr.read_text("utf-8")
-        assert list(map(len, corner.read("decisions"))) == [EARLY, EARLY]
-        assert not any(corner.read("epoch-table")), "the table is not ahead of the decisions"
+        assert list(map(len, sandbox.read("decisions"))) == [EARLY, EARLY]
+        assert not any(sandbox.read("epoch-table")), "the table is not ahead of the decisions"
         processor.start()
-        corner.wait_decided(len(names), processor)
+        sandbox.wait_decided(len(names), processor)
         assert processor.stop() == 0, processor.excerpt()
-        assert corner.check().counts["decisions"] == len(names)
+        assert sandbox.check().counts["decisions"] == len(names)
 
 
 def aborted(processor: RunningProcessor) -> int:
     return processor.stderr.read_text("utf-8").count("deciding again from the last commit")
 
 
-def test_sigterm_in_the_middle_leaves_with_0_and_the_next_start_goes_on(corner: Corner) -> None:
-    load = corner.load(seed=5)
-    processor = corner.processor()
+def test_sigterm_in_the_middle_leaves_with_0_and_the_next_start_goes_on(sandbox: Sandbox) -> None:
+    load = sandbox.load(seed=5)
+    processor = sandbox.processor()
     with pouring(load, new_calls=6, pause_s=0.1):
         for _ in range(2):
             processor.start()
             processor.wait_ready()
-            corner.wait_decided(corner.decided() + 100, processor)
+            sandbox.wait_decided(sandbox.decided() + 100, processor)
             assert processor.stop() == 0, processor.excerpt()
     processor.start()
-    corner.finish(load, processor)
+    sandbox.finish(load, processor)
 
 
-def test_of_two_processes_with_one_slot_one_leaves_with_5_and_says_why_and_the_other_goes_on(corner: Corner) -> None:
-    load = corner.load(seed=6)
-    one, two = corner.processor(slot="same"), corner.processor(slot="same")
+def test_of_two_processes_with_one_slot_one_leaves_with_5_and_says_why_and_the_other_goes_on(sandbox: Sandbox) -> None:
+    load = sandbox.load(seed=6)
+    one, two = sandbox.processor(slot="same"), sandbox.processor(slot="same")
     with pouring(load, new_calls=4, pause_s=0.1):
         one.start()
         one.wait_ready()
@@ -241,22 +241,24 @@ def test_of_two_processes_with_one_slot_one_leaves_with_5_and_says_why_and_the_o
         assert left.exit_code == FENCED, left.excerpt()
         assert "slot" in the_one_line(left)
         stayed.wait_ready()
-        corner.wait_decided(corner.decided() + 50, stayed)
-    corner.finish(load, stayed)
+        sandbox.wait_decided(sandbox.decided() + 50, stayed)
+    sandbox.finish(load, stayed)
 
 
-def test_a_process_whose_slot_is_taken_while_it_joins_leaves_with_5(corner: Corner) -> None:
-    slow = corner.held_processor("fetched", slot="slow")
-    one, two = corner.processor(slot="same"), corner.processor(slot="same")
+def test_a_process_whose_slot_is_taken_while_it_joins_leaves_with_5(sandbox: Sandbox) -> None:
+    slow = sandbox.held_processor("fetched", slot="slow")
+    one, two = sandbox.processor(slot="same"), sandbox.processor(slot="same")
     slow.hold()
     slow.start()
-    corner.send(builders.call(call_id="first", occurred_at_ms=2**50))
+    sandbox.send(builders.call(call_id="first", occurred_at_ms=2**50))
     until(slow.is_held, "it has the partitions, and delays the next rebalance")
     one.start()
-    admin = AdminClient({"bootstrap.servers": corner.bootstrap})
+    admin = AdminClient({"bootstrap.servers": sandbox.bootstrap})
 
     def member_ids() -> set[str]:
-        return {member.member_id for member in request_description(admin, f"{corner.prefix}processor").result().members}
+        return {
+            member.member_id for member in request_description(admin, f"{sandbox.prefix}processor").result().members
+        }
 
     until(lambda: len(member_ids()) == 2, "the first one waits to join")
     before = member_ids()
@@ -267,18 +269,18 @@ def test_a_process_whose_slot_is_taken_while_it_joins_leaves_with_5(corner: Corn
     assert one.wait_exit() == FENCED, one.excerpt()
 
 
-def test_run_goes_on_if_the_member_that_has_taken_its_slot_sends_no_heartbeats(corner: Corner) -> None:
+def test_run_goes_on_if_the_member_that_has_taken_its_slot_sends_no_heartbeats(sandbox: Sandbox) -> None:
     """Such a member is also what a JoinGroup of the worker itself leaves behind, if the network has delayed it."""
-    run = corner.processor(parent=True)
+    run = sandbox.processor(parent=True)
     run.start()
     run.wait_ready()
-    settings = load_settings(topic_prefix=corner.prefix, session_timeout_ms=6_000)
-    with closing(Consumer(processor_consumer_config(settings, corner.bootstrap, "main-0"))) as member:
-        member.subscribe([corner.prefix + topic for topic in ("tool-calls", "timeouts", "results", "compensations")])
+    settings = load_settings(topic_prefix=sandbox.prefix, session_timeout_ms=6_000)
+    with closing(Consumer(processor_consumer_config(settings, sandbox.bootstrap, "main-0"))) as member:
+        member.subscribe([sandbox.prefix + topic for topic in ("tool-calls", "timeouts", "results", "compensations")])
         until(lambda: (member.poll(0.05), member.assignment())[1], "it has the slot")
     assert run.wait_ready(times=2) == [0, 1, 2, 3]
-    corner.send(builders.call(call_id="first", occurred_at_ms=2**50))
-    corner.wait_decided(1, run)
+    sandbox.send(builders.call(call_id="first", occurred_at_ms=2**50))
+    sandbox.wait_decided(1, run)
     assert run.stop() == 0, run.excerpt()
 
 
@@ -290,38 +292,38 @@ def the_one_line(processor: RunningProcessor) -> str:
     return lines[0]
 
 
-def test_a_bug_in_the_fold_stops_its_partition_only_and_nothing_torn_is_left(corner: Corner) -> None:
-    names = [corner.call_id_in(partition, name) for name in "abc" for partition in range(4)]
+def test_a_bug_in_the_fold_stops_its_partition_only_and_nothing_torn_is_left(sandbox: Sandbox) -> None:
+    names = [sandbox.call_id_in(partition, name) for name in "abc" for partition in range(4)]
     for name in names:
-        corner.send(builders.call(call_id=name, occurred_at_ms=2**50))
-    bug, processor = corner.broken_processor(corner.call_id_in(2, "b")), corner.processor()
+        sandbox.send(builders.call(call_id=name, occurred_at_ms=2**50))
+    bug, processor = sandbox.broken_processor(sandbox.call_id_in(2, "b")), sandbox.processor()
     bug.start()
-    corner.wait_decided(9, bug)
-    corner.send(builders.result(1, call_id=corner.call_id_in(3, "a")))
-    corner.wait_decided(10, bug)
-    stays(lambda: corner.decided() == 10, "nothing of the partition that is halted is decided", for_s=1.0)
+    sandbox.wait_decided(9, bug)
+    sandbox.send(builders.result(1, call_id=sandbox.call_id_in(3, "a")))
+    sandbox.wait_decided(10, bug)
+    stays(lambda: sandbox.decided() == 10, "nothing of the partition that is halted is decided", for_s=1.0)
     assert bug.stop() == 0, bug.excerpt()
     processor.start()
-    corner.wait_decided(13, processor)
+    sandbox.wait_decided(13, processor)
     assert processor.stop() == 0
-    corner.check()
+    sandbox.check()
 
 
 def test_a_bug_in_the_fold_of_the_only_partition_ends_the_process_and_nothing_torn_is_left(
     cluster: Cluster, prefix: str, tmp_path: Path
 ) -> None:
     """In a transaction that is longer than what is decided at one go: the first part of it is already written."""
-    with Corner(cluster, prefix, tmp_path, partitions=1, commit_interval_ms=5_000) as corner:
-        corner.apply().send_nothing(4_500)
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, commit_interval_ms=5_000) as sandbox:
+        sandbox.apply().send_nothing(4_500)
         for name in "abc":
-            corner.send(builders.call(call_id=name, occurred_at_ms=2**50))
-        bug, processor = corner.broken_processor("b"), corner.processor()
+            sandbox.send(builders.call(call_id=name, occurred_at_ms=2**50))
+        bug, processor = sandbox.broken_processor("b"), sandbox.processor()
         bug.start()
         assert bug.wait_exit() == LOG_CONTRADICTS, bug.excerpt()
         processor.start()
-        corner.wait_decided(4_503, processor)
+        sandbox.wait_decided(4_503, processor)
         assert processor.stop() == 0
-        corner.check()
+        sandbox.check()
 
 
 @pytest.mark.parametrize("partitions", [1, 2])
@@ -329,18 +331,18 @@ def test_the_table_of_a_halted_partition_does_not_need_the_inputs_that_were_deci
     cluster: Cluster, prefix: str, tmp_path: Path, partitions: int
 ) -> None:
     """Who deletes a damaged batch deletes all before it. The last transactions had left the table for later."""
-    with Corner(cluster, prefix, tmp_path, partitions=partitions, commit_interval_ms=1) as corner:
-        corner.apply().send_nothing(9_000)
+    with Sandbox(cluster, prefix, tmp_path, partitions=partitions, commit_interval_ms=1) as sandbox:
+        sandbox.apply().send_nothing(9_000)
         number = partition_of(NOTHING, partitions)
-        bad = corner.call_id_in(number, "b")
-        corner.send(builders.call(call_id=bad, occurred_at_ms=2**50))
-        bug, processor = corner.broken_processor(bad), corner.processor()
+        bad = sandbox.call_id_in(number, "b")
+        sandbox.send(builders.call(call_id=bad, occurred_at_ms=2**50))
+        bug, processor = sandbox.broken_processor(bad), sandbox.processor()
         bug.start()
         until(lambda: "partition halted" in bug.stderr.read_text("utf-8"), "the partition is halted")
         assert (bug.stop() if partitions > 1 else bug.wait_exit()) == (0 if partitions > 1 else LOG_CONTRADICTS)
-        decided = len(corner.read("decisions")[number])
+        decided = len(sandbox.read("decisions")[number])
         assert decided > 0
-        corner.delete_records("results", number, decided)
+        sandbox.delete_records("results", number, decided)
         processor.start()
-        corner.wait_decided(9_001, processor)
+        sandbox.wait_decided(9_001, processor)
         assert processor.stop() == 0, processor.excerpt()

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_changes import create_topic
 
 pytestmark = pytest.mark.integration
@@ -16,9 +16,9 @@ USAGE, LOG = 2, 4
 
 
 @pytest.fixture
-def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
-    with Corner(cluster, prefix, tmp_path) as corner:
-        yield corner
+def sandbox(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Sandbox]:
+    with Sandbox(cluster, prefix, tmp_path) as sandbox:
+        yield sandbox
 
 
 def refusal(processor: RunningProcessor) -> tuple[int, str]:
@@ -38,51 +38,51 @@ def refusal(processor: RunningProcessor) -> tuple[int, str]:
 # ---- topics that cannot be decided on -----------------------------------------------------------------------------
 
 
-def test_missing_topics(corner: Corner) -> None:
-    code, line = refusal(corner.processor(parent=True))
+def test_missing_topics(sandbox: Sandbox) -> None:
+    code, line = refusal(sandbox.processor(parent=True))
     assert code == USAGE
     assert "tool-calls" in line
     assert "epochfence topics apply" in line
 
 
-def test_topics_that_are_not_as_they_must_be(corner: Corner) -> None:
-    corner.apply()
-    corner.alter("results", "cleanup.policy", "compact")
-    corner.delete("timeouts")
-    create_topic(corner.admin, corner.prefix + "timeouts", 3)
-    code, line = refusal(corner.processor(parent=True))
+def test_topics_that_are_not_as_they_must_be(sandbox: Sandbox) -> None:
+    sandbox.apply()
+    sandbox.alter("results", "cleanup.policy", "compact")
+    sandbox.delete("timeouts")
+    create_topic(sandbox.admin, sandbox.prefix + "timeouts", 3)
+    code, line = refusal(sandbox.processor(parent=True))
     assert code == USAGE
-    assert f"{corner.prefix}results: cleanup.policy is compact, should be delete" in line
-    assert f"{corner.prefix}timeouts: partitions is 3, should be 4" in line
+    assert f"{sandbox.prefix}results: cleanup.policy is compact, should be delete" in line
+    assert f"{sandbox.prefix}timeouts: partitions is 3, should be 4" in line
 
 
 # ---- a log that is not the log that was decided -------------------------------------------------------------------
 
 
-def decisions_made_anew(corner: Corner) -> str:
-    corner.delete("decisions")
-    corner.apply()
+def decisions_made_anew(sandbox: Sandbox) -> str:
+    sandbox.delete("decisions")
+    sandbox.apply()
     return "decisions"
 
 
-def an_input_made_anew(corner: Corner) -> str:
-    corner.delete("results")
-    corner.apply()
+def an_input_made_anew(sandbox: Sandbox) -> str:
+    sandbox.delete("results")
+    sandbox.apply()
     return "results"
 
 
-def undecided_records_deleted(corner: Corner) -> str:
-    corner.load(seed=22).wave(30)
-    for partition in range(corner.partitions):
-        corner.delete_records("tool-calls", partition, corner.end("tool-calls", partition))
+def undecided_records_deleted(sandbox: Sandbox) -> str:
+    sandbox.load(seed=22).wave(30)
+    for partition in range(sandbox.partitions):
+        sandbox.delete_records("tool-calls", partition, sandbox.end("tool-calls", partition))
     return "tool-calls"
 
 
-def decisions_and_table_gone(corner: Corner) -> str:
-    corner.delete("epoch-table")
-    corner.apply()
-    for partition in range(corner.partitions):
-        corner.delete_records("decisions", partition, corner.end("decisions", partition) - 3)
+def decisions_and_table_gone(sandbox: Sandbox) -> str:
+    sandbox.delete("epoch-table")
+    sandbox.apply()
+    for partition in range(sandbox.partitions):
+        sandbox.delete_records("decisions", partition, sandbox.end("decisions", partition) - 3)
     return "decisions"
 
 
@@ -90,31 +90,31 @@ def decisions_and_table_gone(corner: Corner) -> str:
     "damage",
     [decisions_made_anew, an_input_made_anew, undecided_records_deleted, decisions_and_table_gone],
 )
-def test_a_log_that_is_not_what_was_decided(corner: Corner, damage: Callable[[Corner], str]) -> None:
-    load, processor = corner.apply().load(seed=21), corner.processor(parent=True)
+def test_a_log_that_is_not_what_was_decided(sandbox: Sandbox, damage: Callable[[Sandbox], str]) -> None:
+    load, processor = sandbox.apply().load(seed=21), sandbox.processor(parent=True)
     load.wave(40)
     processor.start()
-    corner.wait_decided(load.total, processor)
+    sandbox.wait_decided(load.total, processor)
     assert processor.stop() == 0
-    topic = damage(corner)
-    before = corner.ends()
+    topic = damage(sandbox)
+    before = sandbox.ends()
     code, line = refusal(processor)
     assert code == LOG
-    assert f"{corner.prefix}{topic}[" in line
+    assert f"{sandbox.prefix}{topic}[" in line
     assert "Nothing was written" in line
-    assert corner.ends() == before
+    assert sandbox.ends() == before
 
 
-def test_a_consumer_that_hangs_at_its_close_does_not_hide_the_refusal(corner: Corner) -> None:
+def test_a_consumer_that_hangs_at_its_close_does_not_hide_the_refusal(sandbox: Sandbox) -> None:
     """librdkafka may hang there after a rebalance (confluentinc/librdkafka#4884). Exit code 3 would mean: try again."""
-    load, processor = corner.apply().load(seed=21), corner.held_processor("close")
+    load, processor = sandbox.apply().load(seed=21), sandbox.held_processor("close")
     load.wave(40)
     processor.start()
-    corner.wait_decided(load.total, processor)
+    sandbox.wait_decided(load.total, processor)
     assert processor.stop() == 0
-    topic = an_input_made_anew(corner)
+    topic = an_input_made_anew(sandbox)
     processor.hold()
     code, line = refusal(processor)
     assert processor.is_held()
     assert code == LOG
-    assert f"{corner.prefix}{topic}[" in line
+    assert f"{sandbox.prefix}{topic}[" in line

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.logs.load import pouring
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -17,16 +17,16 @@ def test_closed_calls_on_disk_outlive_kills_and_whatever_becomes_of_the_disk(
     cluster: Cluster, prefix: str, tmp_path: Path
 ) -> None:
     stores = tmp_path / "stores"
-    with Corner(cluster, prefix, tmp_path) as corner:
+    with Sandbox(cluster, prefix, tmp_path) as sandbox:
         with (tmp_path / "epochfence.toml").open("a") as settings:
             settings.write(f'store_directory = "{stores}"\n')
-        load = corner.apply().load(seed=31)
-        processor = corner.processor()
+        load = sandbox.apply().load(seed=31)
+        processor = sandbox.processor()
         store = stores / f"{prefix}@main-0"
         with pouring(load, new_calls=6, pause_s=0.1):
-            corner.start_through_kills(processor, (200, 500))
+            sandbox.start_through_kills(processor, (200, 500))
             until(lambda: load.total > 1_000, "a thousand events")
-        corner.finish(load, processor)
+        sandbox.finish(load, processor)
         assert processor.stderr.read_text().count("the store ") == 0
 
         old = tmp_path / "old"
@@ -35,7 +35,7 @@ def test_closed_calls_on_disk_outlive_kills_and_whatever_becomes_of_the_disk(
             damage()
             load.wave(10)
             processor.start()
-            corner.finish(load, processor)
+            sandbox.finish(load, processor)
 
 
 def corrupt(store: Path) -> None:

@@ -13,105 +13,105 @@ from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, frame
 from tests.support.logs import builders
 from tests.support.logs.written_log import where
 from tests.support.processes.verbs import command_line, environment, run_verb
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def corner(cluster, prefix, tmp_path):
-    with Corner(cluster, prefix, tmp_path, partitions=2) as corner:
-        corner.apply().processor().start()
-        yield corner
+def sandbox(cluster, prefix, tmp_path):
+    with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox:
+        sandbox.apply().processor().start()
+        yield sandbox
 
 
-def publisher(corner, *options, **variables):
-    words = command_line("publish", "--bootstrap-servers", corner.bootstrap, "--prefix", corner.prefix, *options)
-    variables = environment() | {"XDG_STATE_HOME": str(corner.directory), **variables}
+def publisher(sandbox, *options, **variables):
+    words = command_line("publish", "--bootstrap-servers", sandbox.bootstrap, "--prefix", sandbox.prefix, *options)
+    variables = environment() | {"XDG_STATE_HOME": str(sandbox.directory), **variables}
     return subprocess.Popen(words, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
-def once(corner, *options, exit_code=0, **variables):
-    with publisher(corner, "--once", *options, **variables) as process:
+def once(sandbox, *options, exit_code=0, **variables):
+    with publisher(sandbox, "--once", *options, **variables) as process:
         said = process.communicate(timeout=120)[0]
     assert process.returncode == exit_code, said
     return said
 
 
-def opened(corner, call_id, **more):
+def opened(sandbox, call_id, **more):
     call = builders.call(call_id=call_id, occurred_at_ms=wall_clock_ms(), orphans=Orphans.COMPENSATE, **more)
-    return {"call_id": call_id, "incarnation": corner.send(call)}
+    return {"call_id": call_id, "incarnation": sandbox.send(call)}
 
 
-def records(corner):
+def records(sandbox):
     found = {}
-    for record in (record for part in corner.read("outcomes") for record in part):
+    for record in (record for part in sandbox.read("outcomes") for record in part):
         found.setdefault(record.key.decode(), []).append(json.loads(record.value))
     return found
 
 
-def outcomes(corner):
-    return {call_id: [one["outcome"] for one in said] for call_id, said in records(corner).items()}
+def outcomes(sandbox):
+    return {call_id: [one["outcome"] for one in said] for call_id, said in records(sandbox).items()}
 
 
-def test_each_change_of_a_call_is_published_also_across_a_kill_and_a_lost_file(corner):
+def test_each_change_of_a_call_is_published_also_across_a_kill_and_a_lost_file(sandbox):
     labels = {"conversation": "trip-7", "order": "4711"}
-    done, late = opened(corner, "done", labels=labels), opened(corner, "late", labels=labels)
-    failed, _ = opened(corner, "failed"), opened(corner, "running")
-    corner.wait_decided(4)
-    corner.send(builders.result(1, payload=b'{"returned": {"seat": 12}}', **done))
-    corner.send(builders.result(1, Outcome.FAILURE, **failed))
-    corner.wait_decided(6)
-    assert "published 2 records" in once(corner, "--answers")
-    (record,) = records(corner)["done"]
+    done, late = opened(sandbox, "done", labels=labels), opened(sandbox, "late", labels=labels)
+    failed, _ = opened(sandbox, "failed"), opened(sandbox, "running")
+    sandbox.wait_decided(4)
+    sandbox.send(builders.result(1, payload=b'{"returned": {"seat": 12}}', **done))
+    sandbox.send(builders.result(1, Outcome.FAILURE, **failed))
+    sandbox.wait_decided(6)
+    assert "published 2 records" in once(sandbox, "--answers")
+    (record,) = records(sandbox)["done"]
     assert record.items() >= {"tool": "reserve", "conversation": "trip-7", "labels": labels}.items()
     assert (record["answer"], record["changed_at_ms"] >= record["opened_at_ms"]) == ({"seat": 12}, True)
 
-    with publisher(corner, "--answers") as running:
+    with publisher(sandbox, "--answers") as running:
         try:
-            corner.send(builders.timeout(1, call_id="late"))
-            until(lambda: "late" in records(corner), "the call that was given up is published", 90)
-            assert "another `epochfence publish` uses" in once(corner, "--answers", exit_code=2)
+            sandbox.send(builders.timeout(1, call_id="late"))
+            until(lambda: "late" in records(sandbox), "the call that was given up is published", 90)
+            assert "another `epochfence publish` uses" in once(sandbox, "--answers", exit_code=2)
         finally:
             running.kill()
-    corner.send(builders.compensation(2, **late))
-    undo = opened(corner, "undo/done", labels={"undoes": "done"})
-    corner.wait_decided(9)
-    corner.send(builders.timeout(1, call_id="undo/done"))
-    corner.wait_decided(10)
-    corner.send(builders.compensation(2, **undo))
-    corner.wait_decided(11)
-    once(corner, "--answers")
+    sandbox.send(builders.compensation(2, **late))
+    undo = opened(sandbox, "undo/done", labels={"undoes": "done"})
+    sandbox.wait_decided(9)
+    sandbox.send(builders.timeout(1, call_id="undo/done"))
+    sandbox.wait_decided(10)
+    sandbox.send(builders.compensation(2, **undo))
+    sandbox.wait_decided(11)
+    once(sandbox, "--answers")
     expected = {"done": ["done", "undone"], "failed": ["failed"], "late": ["being undone", "undone"]}
-    assert outcomes(corner) == expected
-    assert records(corner)["late"][-1]["labels"] == labels
+    assert outcomes(sandbox) == expected
+    assert records(sandbox)["late"][-1]["labels"] == labels
 
-    once(corner, "--state", str(corner.directory / "new.db"))
-    assert outcomes(corner) == {call_id: [*said, said[-1]] for call_id, said in expected.items()}
-    assert records(corner)["done"][-1]["answer"] is None
+    once(sandbox, "--state", str(sandbox.directory / "new.db"))
+    assert outcomes(sandbox) == {call_id: [*said, said[-1]] for call_id, said in expected.items()}
+    assert records(sandbox)["done"][-1]["answer"] is None
 
 
-def test_a_decision_that_no_checkpoint_seals_is_not_published(corner):
-    corner.send_all(builders.timeout(1, call_id=corner.call_id_in(0, f"cancelled-{number}")) for number in range(200))
-    corner.wait_decided(200)
-    corner.stop_all()
+def test_a_decision_that_no_checkpoint_seals_is_not_published(sandbox):
+    sandbox.send_all(builders.timeout(1, call_id=sandbox.call_id_in(0, f"cancelled-{number}")) for number in range(200))
+    sandbox.wait_decided(200)
+    sandbox.stop_all()
     decoder = OutputDecoder(NoLookup())
-    first = next(one for one in corner.read("decisions")[0] if decoder.glance(one.value).checkpoint is None)
+    first = next(one for one in sandbox.read("decisions")[0] if decoder.glance(one.value).checkpoint is None)
     torn = replace(decoder.decision(first.value), seq=201, call_id="torn")
-    writer = Producer({"bootstrap.servers": corner.bootstrap})
-    writer.produce(f"{corner.prefix}decisions", frame("decision") + encode_body("decision", torn), b"torn", 0)
+    writer = Producer({"bootstrap.servers": sandbox.bootstrap})
+    writer.produce(f"{sandbox.prefix}decisions", frame("decision") + encode_body("decision", torn), b"torn", 0)
     assert writer.flush(30) == 0
-    assert "published 200 records" in once(corner)
-    assert "torn" not in records(corner)
+    assert "published 200 records" in once(sandbox)
+    assert "torn" not in records(sandbox)
 
 
-def test_decisions_continue_after_the_position_of_any_line(corner):
-    corner.send_all(builders.timeout(1, call_id=f"cancelled-{number}") for number in range(50))
-    corner.wait_decided(50)
+def test_decisions_continue_after_the_position_of_any_line(sandbox):
+    sandbox.send_all(builders.timeout(1, call_id=f"cancelled-{number}") for number in range(50))
+    sandbox.wait_decided(50)
 
     def lines(*options):
-        done = run_verb("decisions", "--json", *options, *where(corner.cluster, corner.prefix))
+        done = run_verb("decisions", "--json", *options, *where(sandbox.cluster, sandbox.prefix))
         return [json.loads(line) for line in done.stdout.splitlines()], done.returncode
 
     first, _ = lines("--follow", "--limit", "17")
@@ -123,20 +123,20 @@ def test_decisions_continue_after_the_position_of_any_line(corner):
 
 def test_a_refused_call_with_an_expired_id_leaves_the_record_of_the_first(cluster, prefix, tmp_path):
     def is_forgotten():
-        decided = corner.decided()
-        corner.send(builders.result(1, call_id="order", incarnation=10**9))
-        corner.wait_decided(decided + 1)
-        return OutputDecoder(NoLookup()).decision(corner.read("decisions")[0][-1].value).status is None
+        decided = sandbox.decided()
+        sandbox.send(builders.result(1, call_id="order", incarnation=10**9))
+        sandbox.wait_decided(decided + 1)
+        return OutputDecoder(NoLookup()).decision(sandbox.read("decisions")[0][-1].value).status is None
 
-    with Corner(cluster, prefix, tmp_path, partitions=1, retention_ms=5_000) as corner:
-        corner.apply().processor().start()
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, retention_ms=5_000) as sandbox:
+        sandbox.apply().processor().start()
         for outcome in (Outcome.SUCCESS, Outcome.FAILURE):
             until(is_forgotten, "the id is free", 90)
-            decided = corner.decided()
-            call = opened(corner, "order")
-            corner.wait_decided(decided + 1)
-            corner.send(builders.result(1, outcome, **call))
-            corner.wait_decided(decided + 2)
-            once(corner)
-        once(corner, "--state", str(tmp_path / "new.db"))
-        assert [(one["incarnation"], one["outcome"]) for one in records(corner)["order"]] == [(0, "done")] * 3
+            decided = sandbox.decided()
+            call = opened(sandbox, "order")
+            sandbox.wait_decided(decided + 1)
+            sandbox.send(builders.result(1, outcome, **call))
+            sandbox.wait_decided(decided + 2)
+            once(sandbox)
+        once(sandbox, "--state", str(tmp_path / "new.db"))
+        assert [(one["incarnation"], one["outcome"]) for one in records(sandbox)["order"]] == [(0, "done")] * 3

@@ -18,8 +18,8 @@ from tests.support.logs import builders
 from tests.support.logs.written_log import where
 from tests.support.processes.verbs import run_verb
 from tests.support.servers import registry_server
-from tests.support.servers.corner import Corner
 from tests.support.servers.registry_server import RegistryServer
+from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 SCHEMA_DIRECTORY = Path(__file__).parents[2] / "schemas"
@@ -138,20 +138,20 @@ def test_a_stop_ends_the_wait(
 
 def test_confluents_deserializer_reads_published_outcomes_and_decisions(server, cluster, prefix, tmp_path):
     (tmp_path / "publish.toml").write_text(f'schema_registry_url = "{server.url}"')
-    with Corner(cluster, prefix, tmp_path, partitions=1) as corner:
-        corner.apply().processor().start()
-        corner.send(builders.call(occurred_at_ms=2**50, labels={"order": "4711"}))
-        corner.wait_decided(1)
-        corner.send(builders.result(1))
-        corner.wait_decided(2)
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        sandbox.apply().processor().start()
+        sandbox.send(builders.call(occurred_at_ms=2**50, labels={"order": "4711"}))
+        sandbox.wait_decided(1)
+        sandbox.send(builders.result(1))
+        sandbox.wait_decided(2)
         options = ["--answers", "--decisions", "--bodies", "--once", "--state", str(tmp_path / "publish.db")]
         options += ["--config", str(tmp_path / "publish.toml"), *where(cluster, prefix)]
         done = run_verb("publish", "--format", "avro", *options)
         assert done.stdout == b"published 3 records\n", done.stderr
         refused = run_verb("publish", "--format", "json", *options)
         assert (refused.returncode, b"use --format avro" in refused.stderr) == (2, True)
-        ((record,),) = corner.read("outcomes")
-        (decisions,) = corner.read("published-decisions")
+        ((record,),) = sandbox.read("outcomes")
+        (decisions,) = sandbox.read("published-decisions")
     deserialize = AvroDeserializer(SchemaRegistryClient({"url": server.url}))
     read = deserialize(record.value, SerializationContext(f"{prefix}outcomes", MessageField.VALUE))
     assert read.items() >= {"outcome": "done", "labels": {"order": "4711"}, "answer": '"seat 12 held"'}.items()

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 from bench.harness.processes import ROOT
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 COUNT_SEARCHES = """
 import asyncio, sys
@@ -19,10 +19,10 @@ print([list(asyncio.run(on_kafka(stage, has_ids, few=True)).values()) for has_id
 
 
 def test_the_searches_do_not_grow_with_the_calls(cluster, prefix, tmp_path):
-    with Corner(cluster, prefix, tmp_path, partitions=1).apply() as corner:
-        processor = corner.processor()
+    with Sandbox(cluster, prefix, tmp_path, partitions=1).apply() as sandbox:
+        processor = sandbox.processor()
         processor.start()
         processor.wait_ready()
-        command = [sys.executable, "-c", COUNT_SEARCHES, corner.bootstrap, corner.prefix]
+        command = [sys.executable, "-c", COUNT_SEARCHES, sandbox.bootstrap, sandbox.prefix]
         printed = subprocess.check_output(command, cwd=ROOT, text=True)
     assert json.loads(printed.splitlines()[-1]) == [[1, 1], [2, 2]], printed

@@ -83,7 +83,7 @@ def play(request, tmp_path):
         (tmp_path / "settings.toml").write_text("".join(f"{name} = {value}\n" for name, value in settings.items()))
         with fence_on(request.getfixturevalue("cluster"), tmp_path, f"--config={tmp_path}/settings.toml") as fenced:
             played(fenced.settings, scene)
-            fenced.corner.check()
+            fenced.sandbox.check()
 
     def on_a_file(scene, **settings):
         try:

@@ -16,7 +16,7 @@ from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.sending import send_and_wait
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_reading import read_topic
 
 pytestmark = pytest.mark.integration
@@ -60,7 +60,7 @@ def test_the_table_of_a_real_processor(cluster: Cluster, prefix: str, tmp_path: 
         processor.wait_ready()
         send_and_wait(cluster, prefix, events)
         assert processor.stop() == 0
-    Corner(cluster, prefix, tmp_path).wait_for_markers("epoch-table")
+    Sandbox(cluster, prefix, tmp_path).wait_for_markers("epoch-table")
 
     codec = Codec()
     newest = {m.key(): m for m in read_topic(cluster.bootstrap_servers, f"{prefix}epoch-table")}

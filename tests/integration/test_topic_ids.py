@@ -15,7 +15,7 @@ from tests.support.processes.java_program import BUILT
 from tests.support.processes.verbs import command_line, run_verb
 from tests.support.releases.earlier_version import EarlierProcessor, environment_of, unpack_commit
 from tests.support.servers.cluster import Cluster, cannot
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
@@ -65,7 +65,7 @@ def test_a_new_log_is_refused_and_an_existing_one_survives_the_arrival_of_ids(pr
     publish = ("publish", "--once", "--state", str(tmp_path / "state"), *where)
     processor = EarlierProcessor(cluster, "epochfence.", tmp_path, parent=True)
     processor.package = unpack_commit(RELEASE_0_5_0, tmp_path / "release")
-    old = Corner(cluster, "epochfence.", tmp_path, partitions=1)
+    old = Sandbox(cluster, "epochfence.", tmp_path, partitions=1)
     with processor:
         old.send_nothing(1)
         old.wait_decided(1, processor)
@@ -82,7 +82,7 @@ def test_a_new_log_is_refused_and_an_existing_one_survives_the_arrival_of_ids(pr
     restored = run_verb("import", str(tmp_path / "export"), "--log", f"file:{tmp_path}/restored.epochfence")
     assert restored.returncode == 0, restored.stderr
 
-    Corner(cluster, "copy.", tmp_path, partitions=1).apply()
+    Sandbox(cluster, "copy.", tmp_path, partitions=1).apply()
     mirror = Producer({"bootstrap.servers": proxy.bootstrap_servers})
     for record in old.read("decisions")[0]:
         mirror.produce("copy.decisions", record.value, record.key)

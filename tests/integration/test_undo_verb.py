@@ -44,11 +44,11 @@ class Trip:
 @pytest.fixture(params=["file", pytest.param("broker", marks=pytest.mark.integration)])
 def trip(request, tmp_path):
     if request.param == "broker":
-        corner = request.getfixturevalue("fenced").corner
+        sandbox = request.getfixturevalue("fenced").sandbox
         yield Trip(
-            tmp_path, {"EPOCHFENCE_BOOTSTRAP_SERVERS": corner.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": corner.prefix}
+            tmp_path, {"EPOCHFENCE_BOOTSTRAP_SERVERS": sandbox.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": sandbox.prefix}
         )
-        corner.check()
+        sandbox.check()
         return
     try:
         yield Trip(tmp_path, {"EPOCHFENCE_LOG": file_log.address(tmp_path)})

@@ -10,26 +10,26 @@ from epochfence.errors import UsageError
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.topic_facts import topic_facts
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def corner(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Corner]:
-    with Corner(cluster, prefix, tmp_path, partitions=3) as corner:
-        yield corner
+def sandbox(cluster: Cluster, prefix: str, tmp_path: Path) -> Iterator[Sandbox]:
+    with Sandbox(cluster, prefix, tmp_path, partitions=3) as sandbox:
+        yield sandbox
 
 
-def test_topics_that_are_not_known_yet_are_asked_for_again(corner: Corner) -> None:
-    later = threading.Timer(0.5, corner.apply)
+def test_topics_that_are_not_known_yet_are_asked_for_again(sandbox: Sandbox) -> None:
+    later = threading.Timer(0.5, sandbox.apply)
     later.start()
-    assert topic_facts(corner.admin, corner.reader_config, corner.prefix, 30.0).partition_count == 3
+    assert topic_facts(sandbox.admin, sandbox.reader_config, sandbox.prefix, 30.0).partition_count == 3
     later.join()
 
 
-def test_topics_that_stay_unknown_are_named(corner: Corner) -> None:
+def test_topics_that_stay_unknown_are_named(sandbox: Sandbox) -> None:
     with pytest.raises(UsageError, match=r"topics are missing: .*tool-calls, .*`epochfence topics apply` creates them"):
-        topic_facts(corner.admin, corner.reader_config, corner.prefix, 0.1)
+        topic_facts(sandbox.admin, sandbox.reader_config, sandbox.prefix, 0.1)
     with pytest.raises(Stopped):
-        topic_facts(corner.admin, corner.reader_config, corner.prefix, 30.0, lambda: True)
+        topic_facts(sandbox.admin, sandbox.reader_config, sandbox.prefix, 30.0, lambda: True)

@@ -15,7 +15,7 @@ from tests.support.releases import earlier_version
 from tests.support.releases.earlier_version import environment_of
 from tests.support.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
@@ -31,7 +31,7 @@ def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_an_upgrade_loses_and_doubles_no_call(cluster: Cluster, prefix: str, earlier: Path, tmp_path: Path) -> None:
     where = ("--bootstrap-servers", cluster.bootstrap_servers, "--prefix", prefix)
-    with Corner(cluster, prefix, tmp_path, partitions=PARTITIONS) as corner, ExitStack() as stack:
+    with Sandbox(cluster, prefix, tmp_path, partitions=PARTITIONS) as sandbox, ExitStack() as stack:
         made = subprocess.run(
             [sys.executable, "-m", "epochfence", "topics", "apply", "--partitions", str(PARTITIONS), *where],
             env=environment_of(earlier),
@@ -39,22 +39,22 @@ def test_an_upgrade_loses_and_doubles_no_call(cluster: Cluster, prefix: str, ear
             check=False,
         )
         assert made.returncode == 0, made.stderr
-        slots = [slot(name, corner) for name in SLOTS]
+        slots = [slot(name, sandbox) for name in SLOTS]
         for processor in slots:
             restart(processor, earlier)
-        agents = [stack.enter_context(agent("old", tmp_path, corner.bootstrap, prefix, environment_of(earlier)))]
+        agents = [stack.enter_context(agent("old", tmp_path, sandbox.bootstrap, prefix, environment_of(earlier)))]
         agents[0].wait_for(SOME_CALLS)
 
         applied = run_verb("topics", "apply", *where)  # the new schemas, so that the old slots can read the new clients
         assert applied.returncode == 0, applied.stderr
-        agents.append(stack.enter_context(agent("new", tmp_path, corner.bootstrap, prefix, environment())))
+        agents.append(stack.enter_context(agent("new", tmp_path, sandbox.bootstrap, prefix, environment())))
         agents[1].wait_for(SOME_CALLS)
         for rules_version in (1, None):
             for processor in slots:
                 restart(processor, None, rules_version)
                 for one in agents:
                     one.wait_for(SOME_CALLS)
-            assert rules_of(corner) == ({1} if rules_version == 1 else {3})
+            assert rules_of(sandbox) == ({1} if rules_version == 1 else {3})
 
         ends = [one.stop() for one in agents]
         for ended in ends:
@@ -65,9 +65,9 @@ def test_an_upgrade_loses_and_doubles_no_call(cluster: Cluster, prefix: str, ear
             assert processor.stop() == 0
         verified = run_verb("audit", "verify", *where)
         assert verified.returncode == 0, verified.stderr
-        corner.check()
+        sandbox.check()
 
-        old = slot("late", corner)
+        old = slot("late", sandbox)
         old.package = earlier
         old.start()
         assert old.wait_exit() == 4

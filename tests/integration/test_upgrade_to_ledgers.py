@@ -15,7 +15,7 @@ from tests.support.logs.file_log import address, end_processors, proof_of
 from tests.support.processes.verbs import run_verb
 from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
 from tests.support.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 NAMES = [f"ledger-{number}" for number in range(8)]
 OLD_VIEW = """
@@ -83,13 +83,13 @@ def assert_old_readers_see_the_calls(released, folder, variables, ended):
 def test_a_cluster_gets_ledgers_while_an_old_agent_calls_tools(cluster, prefix, released, tmp_path):
     where = {"EPOCHFENCE_BOOTSTRAP_SERVERS": cluster.bootstrap_servers, "EPOCHFENCE_TOPIC_PREFIX": prefix}
     settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
-    with Corner(cluster, prefix, tmp_path, partitions=2) as corner, ExitStack() as stack:
+    with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox, ExitStack() as stack:
         made = old(released, tmp_path, where, "-m", "epochfence", "topics", "apply", "--partitions", "2")
         assert made.returncode == 0, made.stderr
-        slots = [slot(name, corner) for name in ("red", "green")]
+        slots = [slot(name, sandbox) for name in ("red", "green")]
         for processor in slots:
             restart(processor, released)
-        running = stack.enter_context(agent("old", tmp_path, corner.bootstrap, prefix, environment_of(released)))
+        running = stack.enter_context(agent("old", tmp_path, sandbox.bootstrap, prefix, environment_of(released)))
         for processor in (None, *slots):  # both old, one of each, both new and held
             if processor is not None:
                 restart(processor, None, rules_version=2)
@@ -103,15 +103,15 @@ def test_a_cluster_gets_ledgers_while_an_old_agent_calls_tools(cluster, prefix, 
         assert append_to_all(settings, b"second") == [[b"first", b"second"]] * len(NAMES)
         running.wait_for(SOME_CALLS)
         ended = running.stop()
-        assert rules_of(corner) == {3}
+        assert rules_of(sandbox) == {3}
         for processor in slots:
             assert processor.stop() == 0
         assert_old_readers_see_the_calls(released, tmp_path, where, ended)
-        verified = run_verb("audit", "verify", "--bootstrap-servers", corner.bootstrap, "--prefix", prefix)
+        verified = run_verb("audit", "verify", "--bootstrap-servers", sandbox.bootstrap, "--prefix", prefix)
         assert verified.returncode == 0, verified.stdout
-        corner.check()
+        sandbox.check()
 
-        late = slot("late", corner)
+        late = slot("late", sandbox)
         late.package = released
         late.start()
         assert late.wait_exit() == 4

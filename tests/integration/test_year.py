@@ -21,7 +21,7 @@ from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.settings import load_settings
 from tests.support.logs.file_clock import DAY_MS, FastLog
 from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
@@ -97,9 +97,9 @@ def test_a_year_loses_no_call_and_repeats_none(cluster, prefix, tmp_path):
         async with connect(settings) as connection, Planner(connection, answer_timeout_ms=60_000) as planner:
             return await planner.open("charge", call_id.encode(), call_id=call_id)
 
-    with Corner(cluster, prefix, tmp_path, retention_ms=REMEMBERED_DAYS * DAY_MS).apply() as corner:
+    with Sandbox(cluster, prefix, tmp_path, retention_ms=REMEMBERED_DAYS * DAY_MS).apply() as sandbox:
         ClusterImport(settings, cluster.bootstrap_servers).run(backup(log.path, prefix, tmp_path / "moved"))
-        processor = corner.processor()
+        processor = sandbox.processor()
         processor.start()
         processor.wait_ready()
         archiver = ClusterArchiver(settings, cluster.bootstrap_servers, tmp_path / "on Kafka", REMEMBERED_DAYS * DAY_MS)

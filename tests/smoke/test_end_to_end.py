@@ -68,7 +68,7 @@ def log(request, tmp_path):
     with provide(tmp_path / "broker") as cluster, fence(cluster, tmp_path) as fenced:
         yield {
             "EPOCHFENCE_BOOTSTRAP_SERVERS": cluster.bootstrap_servers,
-            "EPOCHFENCE_TOPIC_PREFIX": fenced.corner.prefix,
+            "EPOCHFENCE_TOPIC_PREFIX": fenced.sandbox.prefix,
         }
 
 

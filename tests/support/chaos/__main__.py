@@ -16,8 +16,8 @@ from pathlib import Path
 from tests.support.chaos import table
 from tests.support.chaos.brokers import NODES
 from tests.support.chaos.catalogue import SCENARIOS, Entry
+from tests.support.chaos.harness import inject_fault, proxied_cluster
 from tests.support.chaos.stage import Outcome
-from tests.support.chaos.theatre import act, theatre
 
 WORKSHOP = Path(__file__).resolve().parents[3] / "var" / "chaos"
 """The brokers' jars and data, and what the processors wrote."""
@@ -34,10 +34,10 @@ def run(
     end = time.monotonic() + 60 * minutes
     seeded = enumerate(entries, start=101)
     for (of, properties), group in groupby(seeded, lambda one: (nodes or one[1].nodes, dict(one[1].properties))):
-        with theatre(WORKSHOP, of, properties) as (brokers, proxy):
+        with proxied_cluster(WORKSHOP, of, properties) as (brokers, proxy):
             for seed, entry in group:
                 began = time.monotonic()
-                outcomes.append(act(entry, brokers, proxy, seed))
+                outcomes.append(inject_fault(entry, brokers, proxy, seed))
                 print(f"{time.monotonic() - began:5.0f} s  {table.line(outcomes[-1])}", flush=True)
                 if outcomes[-1].report:
                     print(outcomes[-1].report, flush=True)

@@ -20,12 +20,12 @@ from confluent_kafka import Producer
 from epochfence.wire.codec import encode_event
 from epochfence.wire.schemas import TOPIC_OF_EVENT
 from tests.support.chaos import table
+from tests.support.chaos.harness import proxied_cluster
 from tests.support.chaos.proxy import Proxy
-from tests.support.chaos.theatre import theatre
 from tests.support.logs import builders
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.servers.cluster import Cluster, unique_prefix
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 WORKSHOP = Path(__file__).resolve().parents[3] / "var" / "chaos-backlog"
 LIMIT_MIB = 400
@@ -44,9 +44,9 @@ _SLOW_BYTES_A_SECOND = 2_000_000.0
 _SLOW_DELAY_S = 0.02
 
 
-def fill(corner: Corner, count: int) -> None:
+def fill(sandbox: Sandbox, count: int) -> None:
     """Send so many events, a quarter into each input."""
-    config = {"bootstrap.servers": corner.bootstrap, "partitioner": "murmur2_random", "acks": "all"}
+    config = {"bootstrap.servers": sandbox.bootstrap, "partitioner": "murmur2_random", "acks": "all"}
     sender = Producer({**config, "linger.ms": 20, "compression.type": "lz4", "queue.buffering.max.messages": 500_000})
     values = []
     for number in range(_CALL_IDS):
@@ -58,7 +58,7 @@ def fill(corner: Corner, count: int) -> None:
             builders.compensation(1, call_id=name),
         )
         values += [
-            (corner.prefix + TOPIC_OF_EVENT[type(event)], encode_event(event), name.encode()) for event in events
+            (sandbox.prefix + TOPIC_OF_EVENT[type(event)], encode_event(event), name.encode()) for event in events
         ]
     for number in range(count):
         topic, value, key = values[number % len(values)]
@@ -81,11 +81,11 @@ class Measured:
         """The most until the first million was decided."""
         self.seconds = 0.0
 
-    def until_decided(self, corner: Corner, count: int) -> None:
+    def until_decided(self, sandbox: Sandbox, count: int) -> None:
         """Sample its memory until all is decided."""
         first, seen, moved = time.monotonic(), 0, time.monotonic()
         while seen < count:
-            now = sum(corner.end("decisions", number, committed=True) for number in range(PARTITIONS))
+            now = sum(sandbox.end("decisions", number, committed=True) for number in range(PARTITIONS))
             # Each commit adds a control record to a partition, so an end is a little more than its decisions.
             if now > seen:
                 seen, moved = now, time.monotonic()
@@ -108,10 +108,10 @@ class Measured:
 
 
 @contextmanager
-def _corner(bootstrap: str) -> Iterator[Corner]:
+def _sandbox(bootstrap: str) -> Iterator[Sandbox]:
     with tempfile.TemporaryDirectory(prefix="epochfence-backlog-") as directory:
         cluster = Cluster(bootstrap, "three brokers")
-        with Corner(
+        with Sandbox(
             cluster, unique_prefix(), Path(directory), partitions=PARTITIONS, transaction_timeout_ms=10_000
         ) as c:
             yield c.apply()
@@ -119,16 +119,16 @@ def _corner(bootstrap: str) -> Iterator[Corner]:
 
 def work_off(bootstrap: str, count: int, of: Cluster | None = None) -> tuple[Measured, int]:
     """A backlog of so many events. Returns what was measured, and how many committed decisions there are."""
-    with _corner(bootstrap) as corner:
-        fill(corner, count)
-        processor = corner.processor(of=of)
+    with _sandbox(bootstrap) as sandbox:
+        fill(sandbox, count)
+        processor = sandbox.processor(of=of)
         processor.start()
         processor.wait_ready()
         measured = Measured(processor)
-        measured.until_decided(corner, count)
-        corner.wait_decided(count, processor)
+        measured.until_decided(sandbox, count)
+        sandbox.wait_decided(count, processor)
         assert processor.stop() == 0, processor.excerpt()
-        return measured, corner.decided()
+        return measured, sandbox.decided()
 
 
 def row(what: str, count: int, measured: Measured, decided: int) -> str:
@@ -143,7 +143,7 @@ def main() -> int:
     parser.add_argument("--slow", type=int, default=200_000)
     parser.add_argument("--write", action="store_true", help="write the figures to README.md here")
     options = parser.parse_args()
-    with theatre(WORKSHOP) as (brokers, proxy):
+    with proxied_cluster(WORKSHOP) as (brokers, proxy):
         parts = [
             ("a backlog", options.events, None),
             (_slow(proxy), options.slow, Cluster(proxy.bootstrap_servers, "slow")),

@@ -42,7 +42,7 @@ def kill_the_coordinator_before_the_commit(stage: Stage) -> str:
     processor = stage.held("commit")
     keeper = stage.keep(processor)
     with stage.pouring():
-        coordinator = stage.brokers.coordinator_of(f"{stage.corner.prefix}main-0")
+        coordinator = stage.brokers.coordinator_of(f"{stage.sandbox.prefix}main-0")
         processor.hold()
         stage.until(processor.is_held, "it stands before its commit")
         stage.strike()
@@ -55,7 +55,7 @@ def kill_the_coordinator_before_the_commit(stage: Stage) -> str:
 
 def kill_the_coordinator_in_mid_commit(stage: Stage) -> str:
     """kill -9 of the transaction coordinator, when it has the commit and has not answered."""
-    coordinator = stage.brokers.coordinator_of(f"{stage.corner.prefix}main-0")
+    coordinator = stage.brokers.coordinator_of(f"{stage.sandbox.prefix}main-0")
     keeper = stage.keep(stage.processor(proxied=True))
     with stage.pouring():
 
@@ -114,7 +114,7 @@ def below_min_insync(stage: Stage) -> str:
 
 def a_broker_with_a_wrong_clock(stage: Stage) -> str:
     """One broker's clock is an hour ahead, and calls are remembered for half an hour: none is forgotten for it."""
-    stage.corner.set(retention_ms=RETENTION_MS)
+    stage.sandbox.set(retention_ms=RETENTION_MS)
     node = stage.brokers.leader_of(stage.topic("timeouts"), 0)
     keeper = stage.keep(stage.processor())
     with stage.pouring():
@@ -128,7 +128,7 @@ def a_broker_with_a_wrong_clock(stage: Stage) -> str:
         stage.brokers.stop(node)
         stage.brokers.start(node)
         stage.recovered()
-    rows = [row for part in stage.corner.read("epoch-table") for row in part]
+    rows = [row for part in stage.sandbox.read("epoch-table") for row in part]
     forgotten = sum(row.value is None and row.key != CHECKPOINT_KEY for row in rows)
     assert forgotten == 0, f"{forgotten} calls were forgotten"
     return f"this broker led {ahead} input partitions; no call was forgotten; {keeper.told()}"
@@ -167,7 +167,7 @@ def a_full_disk(stage: Stage) -> str:
 
 def a_slow_disk(stage: Stage) -> str:
     """A broker's disk takes its time for every write, and ten times that for a flush."""
-    library = compiled("slow_disk", stage.corner.directory)
+    library = compiled("slow_disk", stage.sandbox.directory)
     node = stage.brokers.leader_of(stage.topic("decisions"), 1)
     keeper = stage.keep(stage.processor())
     with stage.pouring():
@@ -186,7 +186,7 @@ def a_slow_disk(stage: Stage) -> str:
 def the_schemas_are_away(stage: Stage) -> str:
     """The only copy of `schemas` is on a broker that is away, when senders have a newer schema: nothing is guessed."""
     newer = NewerToolCall()
-    stage.corner.send_raw("schemas", [newer.entry])
+    stage.sandbox.send_raw("schemas", [newer.entry])
     node = stage.brokers.leader_of(stage.topic("schemas"), 0)
     stage.brokers.keep_copies(stage.topic("schemas"), 0, [node])
     keeper = stage.keep(stage.processor())

@@ -30,9 +30,9 @@ def aborts(processor):
 
 def a_quota(stage: Stage) -> str:
     """Each broker allows QUOTA bytes a second. The backlog is several times what they allow in a transaction."""
-    stage.corner.set(**_DEFAULTS)
-    stage.sent += len(stage.corner.send_all(calls("backlog", 2_500, 1_500)))
-    with quota(stage.corner, producer_byte_rate=QUOTA):
+    stage.sandbox.set(**_DEFAULTS)
+    stage.sent += len(stage.sandbox.send_all(calls("backlog", 2_500, 1_500)))
+    with quota(stage.sandbox, producer_byte_rate=QUOTA):
         stage.strike()
         processor = stage.unattended(proxied=False)
         stage.all_decided()
@@ -42,7 +42,7 @@ def a_quota(stage: Stage) -> str:
 
 def idle_connections_dropped(stage: Stage) -> str:
     """Neither side hears that a connection is gone."""
-    stage.corner.set(**_DEFAULTS)
+    stage.sandbox.set(**_DEFAULTS)
     processor = stage.unattended()
     with stage.pouring():
         pass
@@ -58,7 +58,7 @@ def idle_connections_dropped(stage: Stage) -> str:
 def a_limit_of_1_mib(stage: Stage) -> str:
     """Decisions hold the largest arguments and the largest evidence together."""
     for name in ("decisions", "epoch-table"):
-        stage.corner.alter(name, "max.message.bytes", str(1 << 20))
+        stage.sandbox.alter(name, "max.message.bytes", str(1 << 20))
     processor, size = stage.unattended(proxied=False), Settings.model_fields["max_body_bytes"].default
     with stage.pouring():
         stage.strike()

@@ -49,7 +49,7 @@ async def show(results):
 def a_frozen_follower(stage: Stage) -> str:
     """The leader has the results. The follower in the processor's rack never gets them."""
     node = _give_results_to_a_broker(stage, leads=False)
-    with (stage.corner.directory / "epochfence.toml").open("a") as settings:
+    with (stage.sandbox.directory / "epochfence.toml").open("a") as settings:
         settings.write(f'[kafka]\n"client.rack" = "rack-{node}"\n')
     return _answer_in_time(stage, node)
 
@@ -63,9 +63,12 @@ def a_frozen_leader_of_readers(stage: Stage) -> str:
     """A consumer with `consumer_config` and a Faust app with Faust's defaults must find the new leader."""
     node = _give_results_to_a_broker(stage, leads=True)
     keeper = stage.keep(stage.processor())
-    (stage.corner.directory / "reading.py").write_text(_FAUST_APP)
+    (stage.sandbox.directory / "reading.py").write_text(_FAUST_APP)
     config = consumer_config(stage.topic("view.plain"), _settings(stage, stage.brokers.bootstrap_servers))
-    with closing(Consumer(config)) as consumer, FaustWorker(stage.corner, "reading", stage.corner.directory) as worker:
+    with (
+        closing(Consumer(config)) as consumer,
+        FaustWorker(stage.sandbox, "reading", stage.sandbox.directory) as worker,
+    ):
         consumer.subscribe([stage.topic("results")])
         read = []
 
@@ -149,8 +152,8 @@ def _send(stage: Stage, bootstrap: str, events: Iterable[Event]) -> None:
 
 
 def _call_ids(stage: Stage, name: str) -> list[str]:
-    return [stage.corner.call_id_in(number, name) for number in range(PARTITIONS)]
+    return [stage.sandbox.call_id_in(number, name) for number in range(PARTITIONS)]
 
 
 def _settings(stage: Stage, bootstrap: str) -> Settings:
-    return load_settings(bootstrap_servers=bootstrap, topic_prefix=stage.corner.prefix)
+    return load_settings(bootstrap_servers=bootstrap, topic_prefix=stage.sandbox.prefix)

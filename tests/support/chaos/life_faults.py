@@ -56,7 +56,7 @@ def fetches_refused(stage: Stage) -> str:
 
 def rights_taken(stage: Stage) -> str:
     """Rights of the processor are taken away under load, one after another, and given back when it has missed them."""
-    prefix, processor = stage.corner.prefix, stage.unattended()
+    prefix, processor = stage.sandbox.prefix, stage.unattended()
 
     def missed() -> int:
         return processor.stderr.read_text("utf-8", "replace").count('"waiting for a right"')
@@ -107,7 +107,7 @@ def _the_proxy_closes_idle_connections(stage: Stage) -> Callable[[], bool]:
 
 
 def _the_cluster_forgets_the_processor(stage: Stage) -> Callable[[], bool]:
-    name = f"{stage.corner.prefix}main-0"
+    name = f"{stage.sandbox.prefix}main-0"
     return lambda: name not in stage.brokers.transactional_ids()
 
 

@@ -44,11 +44,13 @@ def a_clock_that_steps_back(stage: Stage) -> str:
             stage.until(lambda: brokers.leader_of(stage.topic("decisions"), 0) == node, "the broker leads again")
             users.work_again(by_arrival=True)
             stage.decided_more(100)
-    archive = open_cluster(load_settings(bootstrap_servers=brokers.bootstrap_servers, topic_prefix=stage.corner.prefix))
+    archive = open_cluster(
+        load_settings(bootstrap_servers=brokers.bootstrap_servers, topic_prefix=stage.sandbox.prefix)
+    )
     within = TimeRange(began_ms - BEHIND_MINUTES * 60_000, began_ms)
     behind = [one for number in range(PARTITIONS) for one in read_decisions(archive, number)]
     behind = [one for one in behind if one.timestamp_ms < began_ms]
-    where = ["--bootstrap-servers", brokers.bootstrap_servers, "--prefix", stage.corner.prefix]
+    where = ["--bootstrap-servers", brokers.bootstrap_servers, "--prefix", stage.sandbox.prefix]
     said = run_verb("audit", "report", *where, "--json", f"--since={within.since_ms}", f"--until={within.until_ms}")
     assert json.loads(said.stdout)["decisions"] == len(behind) > 0, said.stderr
     return f"`audit report` found all {len(behind)} decisions of that time"
@@ -57,7 +59,7 @@ def a_clock_that_steps_back(stage: Stage) -> str:
 def a_frozen_coordinator(stage: Stage) -> str:
     """A broker answers nothing and closes no connection. Later it continues with what it knew before."""
     with at_work(stage) as users:
-        with stage.brokers.frozen(stage.brokers.coordinator_of(f"{stage.corner.prefix}main-0")):
+        with stage.brokers.frozen(stage.brokers.coordinator_of(f"{stage.sandbox.prefix}main-0")):
             stage.until(stage.brokers.misses_one, "the cluster has given the broker up")
             users.work_again()
         stage.brokers.wait_whole()
@@ -68,7 +70,7 @@ def a_frozen_coordinator(stage: Stage) -> str:
 def the_group_coordinator_leaves(stage: Stage) -> str:
     """librdkafka keeps a coordinator that has left the cluster (confluentinc/librdkafka#5511)."""
     with at_work(stage) as users:
-        stage.brokers.stop(stage.brokers.coordinator_of(f"{stage.corner.prefix}processor", "__consumer_offsets"))
+        stage.brokers.stop(stage.brokers.coordinator_of(f"{stage.sandbox.prefix}processor", "__consumer_offsets"))
         users.work_again()
     return users.told
 
@@ -109,12 +111,12 @@ def partitions_move(stage: Stage) -> str:
 
 def partitions_are_added(stage: Stage) -> str:
     """First one topic grows, and then all. Each time a processor joins, and a new client repeats the finished calls."""
-    settings = load_settings(bootstrap_servers=stage.brokers.bootstrap_servers, topic_prefix=stage.corner.prefix)
+    settings = load_settings(bootstrap_servers=stage.brokers.bootstrap_servers, topic_prefix=stage.sandbox.prefix)
     repeated = 0
     with at_work(stage) as users:
         for names, count in ((["tool-calls"], PARTITIONS + 1), ([*CALL_TOPICS, "schemas"], 2 * PARTITIONS)):
             for name in names:
-                stage.corner.add_partitions(name, count)
+                stage.sandbox.add_partitions(name, count)
             stage.processor(slot=f"after-{count}")
             users.work_again()
             with blocking.connect(settings) as connection, blocking.Planner(connection) as planner:

@@ -24,7 +24,7 @@ from tests.support.mutants.swap import Mutant, in_place
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.programs.held_processor import HeldProcessor, run_held
 from tests.support.servers.cluster import Cluster, provide, unique_prefix
-from tests.support.servers.corner import Corner, until
+from tests.support.servers.sandbox import Sandbox, until
 
 WORKSHOP = Path(__file__).resolve().parents[3] / "var" / "chaos-mutants"
 _WORKER = "epochfence.engine.process.worker"
@@ -43,9 +43,9 @@ def _edit(module: str, old: str, new: str) -> Mutant:
     return Mutant("", module, old, new, "checker")
 
 
-Play = Callable[[Corner, "Make"], None]
+Play = Callable[[Sandbox, "Make"], None]
 Make = Callable[..., RunningProcessor]
-"""Makes a processor that may have the mutant; its options are those of the corner's own."""
+"""Makes a processor that may have the mutant; its options are those of the sandbox's own."""
 
 
 @dataclass(frozen=True)
@@ -62,31 +62,31 @@ class Broken:
 # ---- plays --------------------------------------------------------------------------------------------------------
 
 
-def refused_decisions(corner: Corner, make: Make) -> None:
+def refused_decisions(sandbox: Sandbox, make: Make) -> None:
     """The cluster refuses decisions while other partitions have fetched records"""
-    somebody, processor = corner.transactional("somebody"), make(slot="main")
+    somebody, processor = sandbox.transactional("somebody"), make(slot="main")
     somebody.begin_transaction()
-    somebody.produce(corner.prefix + "results", b"taken back", b"1", 1)
+    somebody.produce(sandbox.prefix + "results", b"taken back", b"1", 1)
     assert somebody.flush(30) == 0
-    corner.send(builders.timeout(1, call_id=corner.call_id_in(1, "fetched and held")))
-    corner.send(builders.call(call_id=corner.call_id_in(1, "decided"), occurred_at_ms=2**50))
+    sandbox.send(builders.timeout(1, call_id=sandbox.call_id_in(1, "fetched and held")))
+    sandbox.send(builders.call(call_id=sandbox.call_id_in(1, "decided"), occurred_at_ms=2**50))
     processor.start()
-    corner.wait_decided(1, processor)
-    corner.alter("decisions", "max.message.bytes", "100")
-    corner.send(builders.call(call_id=corner.call_id_in(0, "refused"), occurred_at_ms=2**50))
+    sandbox.wait_decided(1, processor)
+    sandbox.alter("decisions", "max.message.bytes", "100")
+    sandbox.send(builders.call(call_id=sandbox.call_id_in(0, "refused"), occurred_at_ms=2**50))
     until(lambda: _aborts(processor) > 0, "it aborts")
-    corner.alter("decisions", "max.message.bytes", "8388608")
+    sandbox.alter("decisions", "max.message.bytes", "8388608")
     somebody.abort_transaction(30)
-    _decides_what_it_can(corner, processor, 3)
+    _decides_what_it_can(sandbox, processor, 3)
 
 
 def _aborts(processor: RunningProcessor) -> int:
     return processor.stderr.read_text("utf-8").count("deciding again from the last commit")
 
 
-def refused_table(corner: Corner, make: Make) -> None:
+def refused_table(sandbox: Sandbox, make: Make) -> None:
     """The cluster refuses records of the epoch table, so transactions are aborted"""
-    load, processor = corner.load(seed=4), make(slot="main")
+    load, processor = sandbox.load(seed=4), make(slot="main")
     processor.start()
     processor.wait_ready()
     # One that does not know what became of an abort leaves, at any moment, and a new start settles it.
@@ -94,50 +94,50 @@ def refused_table(corner: Corner, make: Make) -> None:
     with pouring(load, new_calls=12, pause_s=0.01):
         for _ in range(ROUNDS):
             before, ends = _aborts(processor), len(keeper.ends)
-            corner.alter("epoch-table", "max.message.bytes", "100")
+            sandbox.alter("epoch-table", "max.message.bytes", "100")
             until(lambda b=before, e=ends: _aborts(processor) > b + 2 or len(keeper.ends) > e, "it aborts", 90.0)  # type: ignore[misc]
-            corner.alter("epoch-table", "max.message.bytes", "8388608")
-            _decides_what_it_can(corner, None, corner.decided() + 200)
-    _decides_what_it_can(corner, None, load.total)
+            sandbox.alter("epoch-table", "max.message.bytes", "8388608")
+            _decides_what_it_can(sandbox, None, sandbox.decided() + 200)
+    _decides_what_it_can(sandbox, None, load.total)
     keeper.release()
     if processor.exit_code is None:
         processor.stop()
 
 
-def zombie(corner: Corner, make: Make) -> None:
+def zombie(sandbox: Sandbox, make: Make) -> None:
     """A worker stands still after its decisions, another one gets its partitions, and the first one continues."""
-    sleeper, heir = make(slot="zombie", point="begin"), corner.processor(slot="heir")
-    count = _put_to_sleep(corner, sleeper)
+    sleeper, heir = make(slot="zombie", point="begin"), sandbox.processor(slot="heir")
+    count = _put_to_sleep(sandbox, sleeper)
     heir.start()
     heir.wait_ready()
-    corner.wait_decided(count, heir)
+    sandbox.wait_decided(count, heir)
     _wake(sleeper)
-    _goes_on(corner, heir, count)
+    _goes_on(sandbox, heir, count)
 
 
-def heir_of_an_open_transaction(corner: Corner, make: Make) -> None:
+def heir_of_an_open_transaction(sandbox: Sandbox, make: Make) -> None:
     """A worker stands still before its commit, and commits after another one has its partitions."""
-    sleeper, heir = corner.held_processor("commit", slot="zombie"), make(slot="heir")
-    count = _put_to_sleep(corner, sleeper)
+    sleeper, heir = sandbox.held_processor("commit", slot="zombie"), make(slot="heir")
+    count = _put_to_sleep(sandbox, sleeper)
     heir.start()
     waits = lambda: "waiting for the group's pending offsets" in heir.stderr.read_text("utf-8")  # noqa: E731
     until(lambda: bool(heir.readies()) or waits(), "it has restored, or waits for the pending offsets")
     if heir.readies():
-        _decides_what_it_can(corner, heir, count, silence_s=3.0)
+        _decides_what_it_can(sandbox, heir, count, silence_s=3.0)
     _wake(sleeper)
-    _goes_on(corner, heir, count)
+    _goes_on(sandbox, heir, count)
 
 
-def _put_to_sleep(corner: Corner, sleeper: RunningProcessor) -> int:
+def _put_to_sleep(sandbox: Sandbox, sleeper: RunningProcessor) -> int:
     """Returns how many inputs there are; of the last one the decision is made, and not committed."""
     assert isinstance(sleeper, HeldProcessor)
-    load = corner.load(seed=3)
+    load = sandbox.load(seed=3)
     sleeper.start()
     sleeper.wait_ready()
     load.wave(16)
-    corner.wait_decided(load.total, sleeper)
+    sandbox.wait_decided(load.total, sleeper)
     sleeper.hold()
-    corner.send(builders.call(call_id="the last one that it has read", occurred_at_ms=2**50))
+    sandbox.send(builders.call(call_id="the last one that it has read", occurred_at_ms=2**50))
     until(sleeper.is_held, "it stands at its point")
     sleeper.suspend()
     return load.total + 1
@@ -153,33 +153,33 @@ def _wake(sleeper: RunningProcessor) -> None:
         sleeper.stop()
 
 
-def _goes_on(corner: Corner, heir: RunningProcessor, count: int) -> None:
-    corner.send(builders.call(call_id="when all is over", occurred_at_ms=2**50))
-    _decides_what_it_can(corner, heir, count + 1)
+def _goes_on(sandbox: Sandbox, heir: RunningProcessor, count: int) -> None:
+    sandbox.send(builders.call(call_id="when all is over", occurred_at_ms=2**50))
+    _decides_what_it_can(sandbox, heir, count + 1)
 
 
-def backlog(corner: Corner, make: Make) -> None:
+def backlog(sandbox: Sandbox, make: Make) -> None:
     """A backlog in which each result comes before its timeout."""
     names = [f"call-{number}" for number in range(60)]
-    offsets = [corner.send(builders.call(call_id=name, occurred_at_ms=2**50)) for name in names]
+    offsets = [sandbox.send(builders.call(call_id=name, occurred_at_ms=2**50)) for name in names]
     for name, offset in zip(names, offsets, strict=True):
-        corner.send(builders.result(1, call_id=name, incarnation=offset))
+        sandbox.send(builders.result(1, call_id=name, incarnation=offset))
     for name in names:
-        corner.send(builders.timeout(1, call_id=name))
+        sandbox.send(builders.timeout(1, call_id=name))
     processor = make(slot="main")
     processor.start()
-    _decides_what_it_can(corner, processor, 3 * len(names))
+    _decides_what_it_can(sandbox, processor, 3 * len(names))
 
 
 def _decides_what_it_can(
-    corner: Corner, processor: RunningProcessor | None, count: int, *, silence_s: float | None = None
+    sandbox: Sandbox, processor: RunningProcessor | None, count: int, *, silence_s: float | None = None
 ) -> None:
     """A mutant may lose some, or end: then what it came to is looked at when nothing has come for a while.
 
     None for one that is kept running. Without `silence_s` this is the end of the play, and the processor is stopped.
     """
     with suppress(AssertionError):
-        corner.wait_decided(count, processor, silence_s or SILENT_S)
+        sandbox.wait_decided(count, processor, silence_s or SILENT_S)
     if silence_s is None and processor is not None and processor.exit_code is None:
         processor.stop()
 
@@ -245,16 +245,16 @@ def act(broken: Broken, cluster: Cluster, mutant: str | None) -> Report:
     """Its play, with the mutant or with the engine as it is, and what the checker says."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="epochfence-mutant-")))
-        corner = stack.enter_context(Corner(cluster, unique_prefix(), directory, **broken.settings))
-        corner.apply()
+        sandbox = stack.enter_context(Sandbox(cluster, unique_prefix(), directory, **broken.settings))
+        sandbox.apply()
 
         def make(*, slot: str, point: str | None = None) -> RunningProcessor:
             if mutant is None:
-                return corner.held_processor(point, slot=slot) if point else corner.processor(slot=slot)
-            return corner.mutated_processor(mutant, slot=slot, point=point)
+                return sandbox.held_processor(point, slot=slot) if point else sandbox.processor(slot=slot)
+            return sandbox.mutated_processor(mutant, slot=slot, point=point)
 
-        broken.play(corner, make)
-        return check(cluster.bootstrap_servers, corner.prefix, merge_order=broken.merge_order)
+        broken.play(sandbox, make)
+        return check(cluster.bootstrap_servers, sandbox.prefix, merge_order=broken.merge_order)
 
 
 def row(broken: Broken, sound: Report, mutated: Report) -> str:

@@ -98,7 +98,7 @@ def rolling_restart_of_workers(stage: Stage) -> str:
 def workers_that_come_and_go(stage: Stage) -> str:
     """A slot stays; another joins and leaves every few seconds, in turn by SIGTERM and by kill -9."""
     steady = stage.keep(stage.processor(slot="steady"))
-    guest = stage.corner.processor(slot="guest")
+    guest = stage.sandbox.processor(slot="guest")
     with stage.pouring():
         for number in range(6):
             guest.start()
@@ -116,7 +116,7 @@ def workers_that_come_and_go(stage: Stage) -> str:
 def two_runs_with_one_slot(stage: Stage) -> str:
     """Two supervised runs of two workers each with the same slots: they fence each other, and do not storm."""
     with stage.pouring_late():
-        one, two = (stage.corner.processor("--workers", "2", slot="same") for _ in range(2))
+        one, two = (stage.sandbox.processor("--workers", "2", slot="same") for _ in range(2))
         one.start()
         one.wait_ready(times=2)
         stage.decided_more(60)
@@ -132,10 +132,10 @@ def two_runs_with_one_slot(stage: Stage) -> str:
 
 def a_clock_that_jumps(stage: Stage) -> str:
     """The clock of the processor's machine jumps an hour ahead, and back, and an hour behind."""
-    where = stage.corner.directory / "clocked"
+    where = stage.sandbox.directory / "clocked"
     where.mkdir()
-    processor = _Clocked(stage.corner.cluster, stage.corner.prefix, where, cwd=stage.corner.directory)
-    stage.corner.see_to(processor)
+    processor = _Clocked(stage.sandbox.cluster, stage.sandbox.prefix, where, cwd=stage.sandbox.directory)
+    stage.sandbox.see_to(processor)
     keeper = stage.keep(_started(processor))
     with stage.pouring():
         for shift_s in (HOUR_S, 0, -HOUR_S, 0):

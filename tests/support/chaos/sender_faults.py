@@ -46,7 +46,7 @@ def said_twice_through_a_leader_change(stage: Stage) -> str:
 
 def a_turn_that_is_sent_again_when_it_was_forgotten(stage: Stage) -> str:
     """A planner sends its whole turn again when its calls are forgotten: none is opened anew."""
-    stage.corner.set(retention_ms=RETENTION_MS)
+    stage.sandbox.set(retention_ms=RETENTION_MS)
     keeper = stage.keep(stage.processor())
     with stage.pouring():
         now_ms = time.time_ns() // 1_000_000  # of a ToolCall that is older than the retention nothing is opened
@@ -67,7 +67,7 @@ def a_turn_that_is_sent_again_when_it_was_forgotten(stage: Stage) -> str:
 
 
 def _forgotten(stage: Stage) -> int:
-    records = [record for part in stage.corner.read("epoch-table") for record in part]
+    records = [record for part in stage.sandbox.read("epoch-table") for record in part]
     return sum((record.key or b"").startswith(b"turn-") and record.value is None for record in records)
 
 
@@ -75,7 +75,7 @@ def a_newer_schema(stage: Stage) -> str:
     """A planner of a later version writes by its own schema: what is known of it is read, a new symbol not guessed."""
     keeper, newer = stage.keep(stage.processor()), NewerToolCall()
     with stage.pouring():
-        stage.corner.send_raw("schemas", [newer.entry])
+        stage.sandbox.send_raw("schemas", [newer.entry])
         stage.send_values("tool-calls", newer.calls("known", TURN, policy="COMPENSATE"))
         stage.send_values("tool-calls", newer.calls("new", TURN, policy=NEW_SYMBOL))
         stage.decided_more(100)
@@ -90,7 +90,7 @@ def dies_in_a_transaction(stage: Stage) -> str:
     keeper = stage.keep(stage.processor())
     with stage.pouring():
         config = {"transactional.id": stage.topic("dead"), "transaction.timeout.ms": DEAD_SENDER_TIMEOUT_MS}
-        sender = Producer({"bootstrap.servers": stage.corner.bootstrap, **config})
+        sender = Producer({"bootstrap.servers": stage.sandbox.bootstrap, **config})
         sender.init_transactions(30)
         _begin_on_results(stage, sender)
         del sender  # its connections close, and nothing ends its transaction
@@ -108,7 +108,7 @@ def dies_in_a_transaction(stage: Stage) -> str:
 def always_in_a_transaction(stage: Stage) -> str:
     """Like a Flink sink, it begins the next transaction before it commits the last one."""
     keeper, over = stage.keep(stage.processor()), threading.Event()
-    senders = [stage.corner.transactional(name) for name in ("even", "odd")]
+    senders = [stage.sandbox.transactional(name) for name in ("even", "odd")]
 
     def checkpoints() -> int:
         transactions = 1
@@ -137,7 +137,7 @@ def always_in_a_transaction(stage: Stage) -> str:
 def _begin_on_results(stage: Stage, sender: Producer) -> None:
     sender.begin_transaction()
     for number in range(PARTITIONS):
-        call_id = stage.corner.call_id_in(number, "other")
+        call_id = stage.sandbox.call_id_in(number, "other")
         result = encode_event(builders.result(1, call_id=call_id))
         sender.produce(stage.topic("results"), result, call_id.encode(), number)
     assert sender.flush(30) == 0
@@ -164,7 +164,7 @@ def a_body_of_5_mb(stage: Stage) -> str:
     with stage.pouring():
         huge = builders.call(call_id="huge", arguments=bytes(HUGE_BYTES), occurred_at_ms=2**50)
         refused: list[KafkaError | None] = []
-        sender = Producer({"bootstrap.servers": stage.corner.bootstrap, "message.max.bytes": 64 << 20, "acks": "all"})
+        sender = Producer({"bootstrap.servers": stage.sandbox.bootstrap, "message.max.bytes": 64 << 20, "acks": "all"})
         try:
             sender.produce(
                 stage.topic(TOPIC_OF_EVENT[type(huge)]),

@@ -30,7 +30,7 @@ from tests.support.logs.load import Load, pouring
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.programs.held_processor import HeldProcessor
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.corner import USUAL, Corner
+from tests.support.servers.sandbox import USUAL, Sandbox
 
 PARTITIONS = 4
 SETTLED_WITHIN_S = 120.0
@@ -95,7 +95,7 @@ class Stage:
 
     brokers: Brokers
     proxy: Proxy
-    corner: Corner
+    sandbox: Sandbox
     load: Load
     watch: "Watch"
     strikes: list[Strike] = field(default_factory=list)
@@ -107,20 +107,20 @@ class Stage:
 
     def topic(self, name: str) -> str:
         """The full name of a topic."""
-        return self.corner.prefix + name
+        return self.sandbox.prefix + name
 
     def processor(self, *, slot: str = "main", proxied: bool = False, workers: int = 1) -> RunningProcessor:
         """One that was started and has its partitions."""
         options = [] if workers == 1 else ["--workers", str(workers)]
         of = Cluster(self.proxy.bootstrap_servers, "proxied") if proxied else None
-        processor = self.corner.processor(*options, slot=slot, of=of)
+        processor = self.sandbox.processor(*options, slot=slot, of=of)
         processor.start()
         processor.wait_ready()
         return processor
 
     def held(self, point: str, *, slot: str = "main") -> HeldProcessor:
         """One with a point to hold it at."""
-        processor = self.corner.held_processor(point, slot=slot)
+        processor = self.sandbox.held_processor(point, slot=slot)
         processor.start()
         processor.wait_ready()
         return processor
@@ -128,7 +128,7 @@ class Stage:
     def unattended(self, *, proxied: bool = True) -> RunningProcessor:
         """`epochfence run`, by way of the proxy, as a person starts it: nobody starts it again."""
         of = Cluster(self.proxy.bootstrap_servers, "proxied") if proxied else None
-        processor = self.corner.processor(of=of, parent=True)
+        processor = self.sandbox.processor(of=of, parent=True)
         processor.start()
         processor.wait_ready()
         return processor
@@ -161,14 +161,14 @@ class Stage:
 
     def send(self, events: Iterable[Event]) -> list[int]:
         """Events beside the load, one after another, which are inputs too. Returns their offsets."""
-        offsets = [self.corner.send(event) for event in events]
+        offsets = [self.sandbox.send(event) for event in events]
         self.sent += len(offsets)
         return offsets
 
     def send_values(self, topic: str, records: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Keys and values beside the load, which are inputs too."""
         kept = list(records)
-        self.corner.send_raw(topic, kept)
+        self.sandbox.send_raw(topic, kept)
         self.sent += len(kept)
 
     @property
@@ -194,7 +194,7 @@ class Stage:
     def _told(self) -> Iterator[tuple[int, dict[str, Any]]]:
         """Of each committed decision the broker's date, and what it says."""
         codec = Codec()
-        for part in self.corner.read("decisions"):
+        for part in self.sandbox.read("decisions"):
             for record in part:
                 yield record.timestamp_ms, codec.decode("decision", record.value)
 
@@ -238,8 +238,8 @@ class Stage:
         self.all_decided()
         for keeper in self.keepers:
             keeper.release()
-        self.corner.stop_all()
-        log = read_log(self.corner.bootstrap, self.corner.prefix)
+        self.sandbox.stop_all()
+        log = read_log(self.sandbox.bootstrap, self.sandbox.prefix)
         for name, partitions in log.topics.items():
             assert not any(partitions[PARTITIONS:]), f"{name} has records beyond the pinned count"
             del partitions[PARTITIONS:]

@@ -109,9 +109,9 @@ class Users:
 def at_work(stage: Stage) -> Iterator[Users]:
     """`epochfence run` with the default timeouts, and all clients. No process and no client is started again."""
     defaults = Settings.model_fields
-    stage.corner.set(**{name: defaults[name].default for name in ("session_timeout_ms", "transaction_timeout_ms")})
+    stage.sandbox.set(**{name: defaults[name].default for name in ("session_timeout_ms", "transaction_timeout_ms")})
     users, processor = Users(stage), stage.unattended(proxied=False)
-    settings = load_settings(bootstrap_servers=stage.brokers.bootstrap_servers, topic_prefix=stage.corner.prefix)
+    settings = load_settings(bootstrap_servers=stage.brokers.bootstrap_servers, topic_prefix=stage.sandbox.prefix)
     with (
         blocking.connect(settings) as of_planner,
         blocking.connect(settings) as of_gateway,
@@ -133,6 +133,6 @@ def at_work(stage: Stage) -> Iterator[Users]:
             if not reading.cancel():
                 reading.result()
     users.check()
-    stage.sent += stage.corner.inputs_of(_NAME)
-    stage.until(lambda: stage.corner.sealed() >= stage.total, "every event has a decision that counts")
+    stage.sent += stage.sandbox.inputs_of(_NAME)
+    stage.until(lambda: stage.sandbox.sealed() >= stage.total, "every event has a decision that counts")
     print(stage.told_of(processor), flush=True)

@@ -133,7 +133,7 @@ def words(result: dict[str, Any]) -> str:
 
 def variables_of(fenced: Fenced) -> dict[str, str]:
     """With these a daemon finds the processor."""
-    return {"EPOCHFENCE_BOOTSTRAP_SERVERS": fenced.corner.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": fenced.corner.prefix}
+    return {"EPOCHFENCE_BOOTSTRAP_SERVERS": fenced.sandbox.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": fenced.sandbox.prefix}
 
 
 def log_in_file(folder: Path) -> dict[str, str]:

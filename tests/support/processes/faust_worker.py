@@ -1,4 +1,4 @@
-"""A real `faust worker` in a process of its own, on a corner of a cluster."""
+"""A real `faust worker` in a process of its own, on a sandbox of a cluster."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 from types import TracebackType
 
 from tests.support.processes.verbs import environment
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
@@ -21,15 +21,18 @@ class FaustWorker:
     The module is looked for in `directory` and in this repository. Standard output and error go to files there.
     """
 
-    def __init__(self, corner: Corner, module: str, directory: Path) -> None:
-        self._corner, self._module, self._directory = corner, module, directory
+    def __init__(self, sandbox: Sandbox, module: str, directory: Path) -> None:
+        self._sandbox, self._module, self._directory = sandbox, module, directory
         self.stdout, self.stderr = directory / f"{module}.stdout", directory / f"{module}.stderr"
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> "FaustWorker":
         env = environment()
         env["PYTHONPATH"] = os.pathsep.join([str(self._directory), str(ROOT), env["PYTHONPATH"]])
-        env |= {"EPOCHFENCE_BOOTSTRAP_SERVERS": self._corner.bootstrap, "EPOCHFENCE_TOPIC_PREFIX": self._corner.prefix}
+        env |= {
+            "EPOCHFENCE_BOOTSTRAP_SERVERS": self._sandbox.bootstrap,
+            "EPOCHFENCE_TOPIC_PREFIX": self._sandbox.prefix,
+        }
         command = [sys.executable, "-m", "faust", "-A", self._module, "worker", "--without-web", "--loglevel", "info"]
         with self.stdout.open("ab") as out, self.stderr.open("ab") as err:
             self._process = subprocess.Popen(

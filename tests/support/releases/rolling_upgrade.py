@@ -13,7 +13,7 @@ from epochfence.clients.reading.listing import list_decisions
 from epochfence.settings import load_settings
 from tests.support.processes.verbs import ROOT
 from tests.support.releases.earlier_version import EarlierProcessor
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
 SOME_CALLS = 6
@@ -73,12 +73,12 @@ def agent(name: str, directory: Path, log: str, prefix: str, variables: dict[str
             started.process.wait()
 
 
-def slot(name: str, corner: Corner) -> EarlierProcessor:
-    directory = corner.directory / name
+def slot(name: str, sandbox: Sandbox) -> EarlierProcessor:
+    directory = sandbox.directory / name
     directory.mkdir()
     options = ("--metrics-address", "")
-    made = EarlierProcessor(corner.cluster, corner.prefix, directory, *options, slot=name, cwd=directory, parent=True)
-    return corner.see_to(made)
+    made = EarlierProcessor(sandbox.cluster, sandbox.prefix, directory, *options, slot=name, cwd=directory, parent=True)
+    return sandbox.see_to(made)
 
 
 def restart(processor: EarlierProcessor, package: Path | None, rules_version: int | None = None) -> None:
@@ -94,10 +94,10 @@ def restart(processor: EarlierProcessor, package: Path | None, rules_version: in
     processor.wait_ready()
 
 
-def rules_of(corner: Corner) -> set[int]:
+def rules_of(sandbox: Sandbox) -> set[int]:
     """Under which rules the newest decision of each partition was made."""
     newest: dict[int, int] = {}
-    settings = load_settings(bootstrap_servers=corner.bootstrap, topic_prefix=corner.prefix)
-    for decided in list_decisions(settings, corner.bootstrap):
+    settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix)
+    for decided in list_decisions(settings, sandbox.bootstrap):
         newest[decided.partition] = decided.decision.rules_version
     return set(newest.values())

@@ -10,16 +10,16 @@ from tests.support.waiting import until
 
 
 @contextmanager
-def quota(corner, **limits):
-    """The processors of the corner have these limits, such as producer_byte_rate. Yields their [kafka] settings."""
-    client_id = f"{corner.prefix}limited"
-    with (corner.directory / "epochfence.toml").open("a") as settings:
+def quota(sandbox, **limits):
+    """The processors of the sandbox have these limits, such as producer_byte_rate. Yields their [kafka] settings."""
+    client_id = f"{sandbox.prefix}limited"
+    with (sandbox.directory / "epochfence.toml").open("a") as settings:
         settings.write(f'kafka."client.id" = {json.dumps(client_id)}\n')
-    _alter(corner.bootstrap, client_id, limits, remove=False)
+    _alter(sandbox.bootstrap, client_id, limits, remove=False)
     try:
         yield {"client.id": client_id}
     finally:
-        _alter(corner.bootstrap, client_id, limits, remove=True)
+        _alter(sandbox.bootstrap, client_id, limits, remove=True)
 
 
 def _alter(bootstrap, client_id, limits, *, remove):

@@ -43,8 +43,8 @@ def test_a_row_is_stale_if_it_has_older_rules_or_has_failed_or_was_never_run(pag
 
 
 def test_each_portion_continues_after_the_one_before(page, monkeypatch):
-    monkeypatch.setattr(chaos, "theatre", lambda *_: nullcontext((None, None)))
-    monkeypatch.setattr(chaos, "act", lambda entry, *_: Outcome(entry.fault))
+    monkeypatch.setattr(chaos, "proxied_cluster", lambda *_: nullcontext((None, None)))
+    monkeypatch.setattr(chaos, "inject_fault", lambda entry, *_: Outcome(entry.fault))
     for count in (1, 2):
         assert chaos.main(["--stale", "--write", "--minutes", "0"]) == 0
         assert table.up_to_date() == set(FAULTS[:count])

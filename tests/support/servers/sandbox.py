@@ -1,4 +1,4 @@
-"""A corner of a cluster with topics of its own, and what the tests of the processor do there."""
+"""A log with its own topics on a shared cluster, with helpers to send events and to start processors."""
 
 import signal
 import time
@@ -50,7 +50,7 @@ USUAL: dict[str, int | bool] = {
 }
 
 
-class Corner:
+class Sandbox:
     """Topics under a prefix, and the directory that processors started here have their settings in.
 
     As a context manager it leaves no process behind.
@@ -70,7 +70,7 @@ class Corner:
         self._processors: list[RunningProcessor] = []
         self.set(**settings)
 
-    def __enter__(self) -> "Corner":
+    def __enter__(self) -> "Sandbox":
         return self
 
     def __exit__(
@@ -86,7 +86,7 @@ class Corner:
         lines = [f"{name} = {str(value).lower()}\n" for name, value in {**USUAL, **settings}.items()]
         (self.directory / "epochfence.toml").write_text("".join(lines))
 
-    def apply(self, settings: Settings | None = None) -> "Corner":
+    def apply(self, settings: Settings | None = None) -> "Sandbox":
         """Make the topics that are missing."""
         sender, reader = sender_config(self._settings, self.bootstrap), reader_config(self._settings, self.bootstrap)
         needs = TopicNeeds.of(settings or self._settings)
@@ -100,7 +100,7 @@ class Corner:
     def processor(
         self, *options: str, slot: str = "main", of: Cluster | None = None, parent: bool = False
     ) -> RunningProcessor:
-        """`epochfence run` on these topics, not started yet. The corner sees to its end."""
+        """`epochfence run` on these topics, not started yet. The sandbox sees to its end."""
         directory = self._own_directory()
         return self.see_to(
             RunningProcessor(
@@ -167,7 +167,7 @@ class Corner:
         return directory
 
     def see_to(self, processor: Processor) -> Processor:
-        """It is ended when the corner is left."""
+        """It is ended when the sandbox is left."""
         self._processors.append(processor)
         return processor
 

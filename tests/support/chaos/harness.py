@@ -1,4 +1,4 @@
-"""One or three brokers and a proxy in front of them, and a fault acted out on them."""
+"""Starts one or three brokers behind a proxy, and injects a fault."""
 
 import shutil
 import tempfile
@@ -17,11 +17,11 @@ from tests.support.chaos.proxy import Proxy
 from tests.support.chaos.stage import PARTITIONS, Outcome, Stage, Watch
 from tests.support.independent.log import LogError
 from tests.support.servers.cluster import Cluster, unique_prefix
-from tests.support.servers.corner import Corner
+from tests.support.servers.sandbox import Sandbox
 
 
 @contextmanager
-def theatre(
+def proxied_cluster(
     directory: Path, nodes: Sequence[int] = NODES, properties: Mapping[str, str] = MappingProxyType({})
 ) -> Iterator[tuple[Brokers, Proxy]]:
     """The cluster, whose every file is in `directory`, and the proxy."""
@@ -30,17 +30,17 @@ def theatre(
         yield brokers, proxy
 
 
-def act(entry: Entry, brokers: Brokers, proxy: Proxy, seed: int) -> Outcome:
+def inject_fault(entry: Entry, brokers: Brokers, proxy: Proxy, seed: int) -> Outcome:
     """One fault on topics of its own. Afterwards the cluster is whole again."""
     prefix, directory = unique_prefix(), Path(tempfile.mkdtemp(prefix="epochfence-chaos-"))
     cluster = Cluster(brokers.bootstrap_servers, "brokers of its own")
     try:
         with ExitStack() as stack:
             stack.callback(_mend, brokers)
-            corner = stack.enter_context(Corner(cluster, prefix, directory, partitions=PARTITIONS))
-            corner.apply()
+            sandbox = stack.enter_context(Sandbox(cluster, prefix, directory, partitions=PARTITIONS))
+            sandbox.apply()
             watch = stack.enter_context(Watch(cluster.bootstrap_servers, prefix))
-            stage = Stage(brokers, proxy, corner, corner.load(seed), watch)
+            stage = Stage(brokers, proxy, sandbox, sandbox.load(seed), watch)
             stack.callback(stage.let_go)
             remark = entry.scenario(stage)
             outcome = stage.outcome(entry.fault, stage.settle(), remark)
