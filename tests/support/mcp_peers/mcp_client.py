@@ -54,8 +54,9 @@ class Client:
             "capabilities": {"elicitation": {}},
             "clientInfo": {"name": "test", "version": "1"},
         }
-        self.answer(self.ask("initialize", **hello))
-        self.say({"jsonrpc": "2.0", "method": "notifications/initialized"})
+        response = self.answer(self.ask("initialize", **hello))
+        if "error" not in response:  # a server that refuses the handshake may have exited already
+            self.say({"jsonrpc": "2.0", "method": "notifications/initialized"})
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -113,7 +114,8 @@ class Client:
 
     def answer(self, number: object) -> dict[str, Any]:
         """The answer to a request, when it is there."""
-        until(lambda: self.answers(number) != [] or self._process.poll() is not None, "an answer", ANSWER_S)
+        # The output can still be in the pipe when the process has exited, so wait for its end.
+        until(lambda: self.answers(number) != [] or not self._reading[0].is_alive(), "an answer", ANSWER_S)
         assert self.answers(number), f"the server has ended\n{self.errors.decode()}"
         return self.answers(number)[0]
 
