@@ -1,7 +1,9 @@
 """`epochfence resolve` for many calls, on a log in a file: its dry run, and the command that the dry run prints."""
 
+import asyncio
 import json
 import shlex
+import signal
 from contextlib import asynccontextmanager
 
 import pytest
@@ -12,8 +14,9 @@ from epochfence.clients.round_trip import ask, new_id
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome
 from tests.support.contract.planner import LONG_MS
+from tests.support.logs.builders import result
 from tests.support.logs.file_log import address, end_processors, run
-from tests.support.processes.verbs import run_verb
+from tests.support.processes.verbs import run_verb, start_verb
 
 
 class Shop:
@@ -44,6 +47,11 @@ class Shop:
 
     async def succeed_late(self, call_id):
         await self._planner.complete(self._permits[call_id], b"charged")
+
+    async def raise_late(self, call_id):
+        names = {"call_id": call_id, "incarnation": self._permits[call_id].incarnation, "event_id": new_id()}
+        with self._connection.watch(call_id) as watch:
+            await ask(self._connection, watch, result(1, Outcome.UNKNOWN, **names), LONG_MS)
 
     def run(self, *words, code=0):
         done = run_verb(*words, "--log", self._log)
@@ -124,12 +132,12 @@ def test_a_file_selects_calls_by_their_ids_and_uuids(open_shop, tmp_path):
                 await shop.escalate(call_id, error)
             uuid = json.loads(shop.run("audit", "find", "by uuid", "--json")[0])["uuid"]
             ids = tmp_path / "delivered.txt"
-            ids.write_text(f"by id \r\n\r\n{uuid.upper()}\r\ntypo\r\n", encoding="utf-16")
+            ids.write_text(f"by id \r\n\r\n{uuid.upper()}\r\n{uuid}\r\ntypo\r\n", encoding="utf-16")
 
             assert "2 with --tool charge --cause undo-failed-OSError." in shop.run("resolve", "--tool", "charge")[0]
-            listed = shop.run("resolve", "--ids", str(ids), "--keep")[0]
-            assert "lines of --ids that name no selected call: 1, such as typo" in listed
-            assert run_verb(*shlex.split(listed.splitlines()[-1])[1:]).returncode == 0
+            listed, remarks = shop.run("resolve", "--ids", str(ids), "--keep", code=1)
+            assert "lines of --ids that name no call: 1 ('typo')" in remarks
+            assert run_verb(*shlex.split(listed.splitlines()[-1])[1:]).returncode == 1
             assert shop.find("kept") == {"by id", "by uuid"}
 
     run(scenario)
@@ -145,5 +153,74 @@ def test_a_late_success_after_the_listing_is_not_closed_unseen(open_shop):
             with pytest.raises(CallChangedError):
                 await anext(shop.operator.done("order", reviewed=record))
             assert [call.call_id for call in await shop.operator.standing()] == ["order"]
+
+    run(scenario)
+
+
+def test_each_id_that_selects_nothing_is_accounted_for(open_shop, tmp_path):
+    async def scenario():
+        async with open_shop() as shop:
+            await shop.escalate("order")
+            for call_id in ("closed", "pending", "unrelated"):
+                await shop.give_up(call_id, 8)
+                await shop.answer_undo(call_id)
+            for call_id in ("pending", "unrelated"):
+                await shop.succeed_late(call_id)
+            ids = tmp_path / "ids.csv"
+
+            ids.write_text("order,refunded\n")
+            listed, remarks = shop.run("resolve", "--ids", str(ids), "--done", code=1)
+            assert listed == "no call is selected\n"
+            assert "name no call: 1 ('order,refunded')" in remarks
+
+            ids.write_text('"order"\nclosed\npending\n')
+            listed, remarks = shop.run("resolve", "--ids", str(ids), "--done", "--apply")
+            assert listed.startswith("order: recorded as undone by operator ")
+            assert "still under way: 1." in remarks
+            assert "not escalated or excluded by another option: 1 ('closed')" in remarks
+
+    run(scenario)
+
+
+def test_a_uuid_names_one_call(open_shop):
+    async def scenario():
+        async with open_shop() as shop:
+            await shop.escalate("order")
+            uuid = json.loads(shop.run("audit", "find", "order", "--json")[0])["uuid"]
+
+            assert "the call is kept" in shop.run("resolve", uuid.upper(), "--keep")[0]
+            assert "call 'order' has nothing to resolve" in shop.run("resolve", uuid, "--done", code=1)[1]
+
+    run(scenario)
+
+
+def test_the_dry_run_tells_a_success_from_an_error(open_shop):
+    async def scenario():
+        async with open_shop() as shop:
+            for call_id in ("succeeds", "raises", "silent"):
+                await shop.escalate(call_id)
+            await shop.succeed_late("succeeds")
+            await shop.raise_late("raises")
+
+            listed = shop.run("resolve", "--tool", "charge", "--done")[0]
+            assert "the tool has reported a success for 1 of them" in listed
+            assert "the tool never said whether it had an effect for 2 of them" in listed
+
+    run(scenario)
+
+
+def test_ctrl_c_says_what_is_known_and_how_to_go_on(open_shop, tmp_path):
+    async def scenario():
+        async with open_shop() as shop:
+            await shop.escalate("order")
+            with start_verb("resolve", "--tool", "charge", "--apply", "--log", address(tmp_path)) as resolving:
+                while await shop.operator.standing():  # until the undo is dispatched, which nobody answers
+                    await asyncio.sleep(0.01)
+                resolving.send_signal(signal.SIGINT)
+                *_, summary, command = resolving.communicate(timeout=60)[1].decode().splitlines()
+
+            assert resolving.returncode == 130
+            assert "interrupted: at least 0 of 1 calls are undone" in summary
+            assert b"closed or changed since: 1" in run_verb(*shlex.split(command)[2:]).stdout
 
     run(scenario)

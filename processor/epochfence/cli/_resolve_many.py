@@ -1,15 +1,16 @@
 """`epochfence resolve` without a call id: the dry run, and the command that it prints."""
 
+import asyncio
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import typer
 
-from epochfence.audit.render.decision_sentences import only_flagged, sentence, standing_effects
+from epochfence.audit.render.decision_sentences import only_flagged, standing_effects
 from epochfence.cli._lines import Lines, to_copy
 from epochfence.cli._log_options import log_options, open_cluster, require_tool
 from epochfence.cli._print_table import call_cells, call_json, header
@@ -20,16 +21,22 @@ from epochfence.clients.reading.epoch_table import CallInTable
 from epochfence.console.groups import group_escalated
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.operations.call_names import find_unknown_names
 from epochfence.operations.call_selection import CallFilter, EscalatedCall, Selection, select_calls
 from epochfence.operations.resolving import Resolution, ResolvedCalls, Resolver, require_one_tool, user_name
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
-from epochfence.stories import State
+from epochfence.stories import State, Story, state_after
 from epochfence.stories.causes import cause_text
+from epochfence.stories.closings import describe_closing
 from epochfence.stories.commands import shell_word, tool_option
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision
 
 _SHOWN = 50
+_NAMED_IDS = 20
 _PROGRESS_EVERY_S = 2.0
 _WITH_APPLY = {
     Resolution.UNDO_AGAIN: "retries their undos",
@@ -50,15 +57,6 @@ class Request(NamedTuple):
     ids_file: Path | None
 
 
-def print_decision(as_json: bool, committed: CommittedDecision) -> None:
-    """Print a decision as one line."""
-    decision = committed.decision
-    if as_json:
-        Lines().json(write_decision(decision))
-    else:
-        Lines().text(printable(f"partition {committed.partition} seq {decision.seq}: {sentence(decision)}"))
-
-
 async def resolve_many(
     settings: Settings, request: Request, wanted: CallFilter, token: str | None, *, apply: bool
 ) -> None:
@@ -75,16 +73,76 @@ async def resolve_many(
         undoless_tools = set[str]()
         if request.resolution is Resolution.UNDO_AGAIN:
             undoless_tools = _find_tools_without_undo(selection.calls)
+        unknown_ids = await find_unknown_names(connection, selection.unmatched_ids)
+        selection = selection._replace(unmatched_ids=sorted(set(selection.unmatched_ids) - set(unknown_ids)))
+        dry_run = _format_dry_run(request, wanted, token or selection.token)
         if not apply:
-            _show(selection, request, undoless_tools, _format_command(request, wanted, token or selection.token))
-            return
-        if wanted.tool is not None:
-            require_one_tool(wanted.tool, records)
-        for line in _explain_omissions(selection):
-            notify(line)
-        resolver = Resolver(operator, request.resolution, request.note, partial(print_decision, request.as_json))
-        resolved = await resolver.resolve_all(records, undoless_tools, _create_progress_printer(len(records)))
-    _sum_up(resolved, request.resolution.goal, undoless_tools, sum(call.tool in undoless_tools for call in records))
+            nothing = "no call is selected" if wanted.ids else "none of the chosen calls needs a person"
+            _show(selection, request, undoless_tools, f"{dry_run} --apply", nothing)
+            _warn_of_unknown_ids(unknown_ids)
+        else:
+            if wanted.tool is not None:
+                require_one_tool(wanted.tool, records)
+            for line in _explain_omissions(selection):
+                notify(line)
+            resolved = await _apply(operator, request, records, undoless_tools, dry_run)
+            _warn_of_unknown_ids(unknown_ids)
+            undoless_calls = sum(call.tool in undoless_tools for call in records)
+            _sum_up(resolved, request.resolution.goal, undoless_tools, undoless_calls)
+    if unknown_ids:
+        raise typer.Exit(1)
+
+
+async def _apply(
+    operator: Operator, request: Request, records: Sequence[CallRecord], undoless_tools: set[str], dry_run: str
+) -> ResolvedCalls:
+    """Resolve the calls, with a line for each. Many requests are in flight, so Ctrl-C leaves some outcomes unknown."""
+    lines = Lines()
+    goal = request.resolution.goal
+    states = Counter[State | None]()
+
+    def print_outcome(committed: CommittedDecision) -> None:
+        decision = committed.decision
+        states[state_after(decision)] += 1
+        if request.as_json:
+            lines.json(write_decision(decision))
+        else:
+            lines.text(printable(f"{decision.call_id}: {_describe_outcome(decision)}"))
+
+    resolver = Resolver(operator, request.resolution, request.note, print_outcome)
+    try:
+        return await resolver.resolve_all(records, undoless_tools, _create_progress_printer(len(records)))
+    except asyncio.CancelledError:
+        notify(
+            f"interrupted: at least {states[goal]:,} of {len(records):,} calls are {goal}. Requests that were already "
+            "sent still take effect, also for calls that are not shown. This dry run lists the calls that are left:"
+        )
+        notify(dry_run)
+        raise
+
+
+def _describe_outcome(decision: Decision) -> str:
+    state = state_after(decision)
+    if state in (State.UNDONE, State.KEPT):
+        return describe_closing(decision)
+    outcome = "still being undone" if state is State.BEING_UNDONE else str(state or "not resolved")
+    error = Story.of(decision.call_id, [decision]).undo_error
+    return f"{outcome}. The undo failed: {error}" if error else outcome
+
+
+def _warn_of_unknown_ids(ids: Sequence[str]) -> None:
+    if ids:
+        sys.stdout.flush()  # in a pipe, the warning would vanish above a long list
+        notify(
+            f"lines of --ids that name no call: {_format_ids(ids)}. Write one call id or UUID per line, without a "
+            "header or other columns. A closed call is forgotten after retention_ms"
+        )
+
+
+def _format_ids(ids: Sequence[str]) -> str:
+    named = ", ".join(f"{name!r:.300}" for name in ids[:_NAMED_IDS])
+    more = f" and {len(ids) - _NAMED_IDS:,} more" if len(ids) > _NAMED_IDS else ""
+    return f"{len(ids):,} ({named}{more})"
 
 
 def _find_tools_without_undo(calls: Sequence[EscalatedCall]) -> set[str]:
@@ -113,8 +171,7 @@ def _explain_omissions(selection: Selection) -> Iterator[str]:
             "`epochfence audit find --outcome being-undone` lists such calls"
         )
     if selection.unmatched_ids:
-        first = printable(selection.unmatched_ids[0][:300])
-        yield f"lines of --ids that name no selected call: {len(selection.unmatched_ids):,}, such as {first}"
+        yield f"left out, because not escalated or excluded by another option: {_format_ids(selection.unmatched_ids)}"
     if selection.unreviewed:
         yield f"left out, because escalated or changed after the review: {selection.unreviewed:,}. Repeat the dry run"
     if selection.missing:
@@ -133,8 +190,8 @@ def _sum_up(resolved: ResolvedCalls, goal: State, undoless_tools: set[str], undo
         notify(_no_undo(undoless_tools))
     if resolved.waiting > undoless_calls:
         notify(
-            f"{resolved.waiting:,} are not {goal} yet: check that a compensator for their tool is running. "
-            "`epochfence audit timeline` shows whether it fails"
+            f"{resolved.waiting:,} are not {goal} yet: check that their agent or compensator is running. "
+            "`epochfence audit find --unresolved` shows whether the undos fail"
         )
     if resolved.refusals:
         raise EpochfenceError(
@@ -154,8 +211,8 @@ def _no_undo(tools: set[str]) -> str:
 # ---- the dry run ----------------------------------------------------------------------------------------------------
 
 
-def _format_command(request: Request, wanted: CallFilter, token: str) -> str:
-    """The command for the listed calls. Its times are absolute, because `--since 2h` would mean another time later."""
+def _format_dry_run(request: Request, wanted: CallFilter, token: str) -> str:
+    """The dry run for the listed calls. Its times are absolute, because `--since 2h` would mean another time later."""
     values = {
         "--cause": wanted.cause,
         "--ids": request.ids_file,
@@ -170,12 +227,11 @@ def _format_command(request: Request, wanted: CallFilter, token: str) -> str:
         *(f"{name} {shell_word(str(value))}" for name, value in values.items() if value is not None),
         log_options(request.bootstrap_servers, request.prefix),
         _FLAGS[request.resolution],
-        "--apply",
     ]
     return " ".join(filter(None, words))
 
 
-def _show(selection: Selection, request: Request, undoless_tools: set[str], command: str) -> None:
+def _show(selection: Selection, request: Request, undoless_tools: set[str], command: str, nothing: str) -> None:
     """Print the selected calls, what is left out, and the command. With --json only the calls go to standard output."""
     lines = Lines()
     calls = selection.calls
@@ -185,7 +241,7 @@ def _show(selection: Selection, request: Request, undoless_tools: set[str], comm
     elif calls:
         _print_calls(lines, calls, request.resolution, undoless_tools)
     else:
-        lines.text("none of the chosen calls needs a person")
+        lines.text(nothing)
     say = notify if request.as_json else lines.text
     for line in _explain_omissions(selection):
         say(line)
@@ -214,6 +270,16 @@ def _print_calls(lines: Lines, calls: list[EscalatedCall], resolution: Resolutio
         lines.text(only_flagged(flagged))
     if undoless_tools:
         lines.text(_no_undo(undoless_tools))
-    late = sum(call.record.unsettled or call.record.has_reported_effect for call in calls)
-    if late and resolution is Resolution.DONE:
-        lines.text(f"the tool has reported a late effect for {late:,} of them: `epochfence audit find` shows which")
+    if resolution is Resolution.DONE:
+        for line in _describe_effects([call.story for call in calls]):
+            lines.text(line)
+
+
+def _describe_effects(stories: Sequence[Story]) -> Iterator[str]:
+    """What the log knows against --done. A record cannot tell this: a late error unsettles it as a success does."""
+    succeeded = sum(story.tool_outcome is Outcome.SUCCESS for story in stories)
+    if succeeded:
+        yield f"the tool has reported a success for {succeeded:,} of them: `epochfence audit find` shows which"
+    in_doubt = sum(not story.is_answered for story in stories)
+    if in_doubt:
+        yield f"the tool never said whether it had an effect for {in_doubt:,} of them: check the backend"

@@ -1,24 +1,30 @@
 """`epochfence resolve`: closes calls whose effect may still stand: undo again, undone by hand, or kept."""
 
 import asyncio
+import json
+import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from epochfence.audit.render.decision_sentences import sentence
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli._lines import Lines
 from epochfence.cli._log_options import Since, Until, log_options, time_range, without_undo_at
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
-from epochfence.cli._resolve_many import Request, print_decision, resolve_many
+from epochfence.cli._resolve_many import Request, resolve_many
 from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
+from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import path_of
 from epochfence.logger import configure_logs
+from epochfence.operations.call_names import find_call_id
 from epochfence.operations.call_selection import CallFilter
 from epochfence.operations.resolving import Resolution, Resolver, explain_overtaking, user_name
 from epochfence.settings import Settings, load_settings
@@ -26,16 +32,18 @@ from epochfence.stories import State, state_after
 from epochfence.stories.commands import command
 from epochfence.text.input import read_file
 from epochfence.text.printable import printable
+from epochfence.wire.jsonl import write_decision
 
 
 def register(app: typer.Typer) -> None:
     """Add the subcommand to the command line."""
-    app.command("resolve", epilog="Example: epochfence resolve --tool charge --since 2h --apply")(resolve)
+    app.command("resolve", epilog="Example: epochfence resolve --tool charge --since 2h")(resolve)
 
 
 def resolve(
     call_id: Annotated[
-        str | None, typer.Argument(metavar="CALL_ID", help="Resolve this call at once. --apply is not needed.")
+        str | None,
+        typer.Argument(metavar="CALL_ID", help="Resolve the call with this id or UUID at once, without --apply."),
     ] = None,
     tool: ToolOption = None,
     since: Since = None,
@@ -72,7 +80,7 @@ def resolve(
     fit, and prints a command for just those. That waits for the undos, until none has ended for 10 seconds, or up to a
     minute for many calls.
 
-    --since and --until look at the time when the last epoch of a call began, or when its late success arrived.
+    --since and --until look at the time when the last epoch of a call began, or when its late result arrived.
 
     A retry needs a running agent or compensator for the tool. --done and --keep do not, and record your user name with
     the note.
@@ -80,12 +88,13 @@ def resolve(
     Exit codes:
 
     - 0: the calls are compensated again, or --done or --keep is recorded.
-    - 1: a call is unknown, has nothing to undo, or could not be resolved. Without CALL_ID: a call is not closed.
+    - 1: a call is unknown, has nothing to undo, or could not be resolved. Without CALL_ID: a call is not closed, or
+      a line of --ids names no call.
     - 2: the log has no call of the tool.
     - 3: with CALL_ID, no decision came in time. It may still come: repeat the command.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    wanted = CallFilter(tool, time_range(since, until), cause, None if ids_file is None else _read_ids(ids_file))
+    wanted = CallFilter(tool, time_range(since, until), cause, None if ids_file is None else read_ids(ids_file))
     has_filter = wanted != CallFilter(None, TimeRange(), None)
     if call_id is None and not has_filter:
         raise UsageError("name a call, or choose calls by --tool, --cause, --ids, --since or --until")
@@ -108,11 +117,25 @@ def resolve(
         asyncio.run(_resolve_one(settings, request, call_id))
 
 
-def _read_ids(path: Path) -> tuple[str, ...]:
-    ids = {line.strip() for line in read_file(path).split("\n")} - {""}
+def read_ids(path: Path) -> tuple[str, ...]:
+    """The ids in a file, sorted. A line is never split, because a second column may say "not refunded"."""
+    ids = {_unquote(line.strip()) for line in read_file(path).split("\n")} - {""}
     if not ids:
         raise UsageError(f"--ids {path} is empty: write one call id or UUID per line")
     return tuple(sorted(ids))
+
+
+def _unquote(line: str) -> str:
+    """The text of a JSON, CSV or SQL string. Any other line stays as it is."""
+    if line.startswith('"'):
+        with suppress(ValueError):
+            text: str = json.loads(line)
+            text.encode()  # refuses half a surrogate pair
+            return text
+    for quote in "\"'":
+        if re.fullmatch(f"{quote}(?:[^{quote}]|{quote}{quote})*{quote}", line):
+            return line[1:-1].replace(2 * quote, quote)
+    return line
 
 
 def _resolution(*, done: bool, keep: bool) -> Resolution:
@@ -131,11 +154,20 @@ async def _resolve_one(settings: Settings, request: Request, call_id: str) -> No
 
     def on_decision(committed: CommittedDecision) -> None:
         seqs.append(committed.decision.seq)
-        print_decision(request.as_json, committed)
+        _print_decision(request.as_json, committed)
 
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {user_name()}")
-        last = await Resolver(operator, resolution, request.note, on_decision).resolve(call_id)
+        resolver = Resolver(operator, resolution, request.note, on_decision)
+        try:
+            last = await resolver.resolve(call_id)
+        except NoSuchCallError:  # an id comes first, because it may look like a UUID
+            found_id = await find_call_id(connection, call_id)
+            if found_id is None:
+                raise
+            call_id = found_id
+            notify(f"this is the UUID of call {call_id}")
+            last = await resolver.resolve(call_id)
         if not resolution.is_recorded_by(last):
             raise EpochfenceError(explain_overtaking(last))
         if last.seq < max(seqs):  # somebody else's decision came before our own
@@ -150,6 +182,14 @@ async def _resolve_one(settings: Settings, request: Request, call_id: str) -> No
         Lines().text("the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}")
     if resolution is Resolution.UNDO_AGAIN:
         _warn_of_open_undo(call_id, undoless_tools, log_options(request.bootstrap_servers, request.prefix))
+
+
+def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
+    decision = committed.decision
+    if as_json:
+        Lines().json(write_decision(decision))
+    else:
+        Lines().text(printable(f"partition {committed.partition} seq {decision.seq}: {sentence(decision)}"))
 
 
 def _warn_of_open_undo(call_id: str, undoless_tools: set[str], log: str) -> None:

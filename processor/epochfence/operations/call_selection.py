@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from epochfence.audit.archive import Archive
 from epochfence.audit.escalated_calls import CallsNeedingAPerson
-from epochfence.audit.search import as_call_uuid
 from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import UsageError
+from epochfence.operations.call_names import CallNames
 from epochfence.protocol.records import CallRecord
 from epochfence.stories import Story
 from epochfence.stories.causes import has_cause
@@ -56,9 +56,9 @@ class Selection(NamedTuple):
     calls: list[EscalatedCall]
     token: str
     being_undone: int
-    """Calls of the tool and time whose effect may stand, and that are not escalated."""
+    """Calls of the tool, time and ids whose effect may stand, and that are not escalated."""
     unmatched_ids: Sequence[str] = ()
-    """The filter's ids that name no selected call."""
+    """The filter's ids that name neither a selected call nor one of `being_undone`."""
     unreviewed: int = 0
     """Calls that were escalated or have changed after the review."""
     missing: int = 0
@@ -80,14 +80,20 @@ def select_calls(
     review = None if token is None else _parse_token(token, archive, wanted)
     escalated = _find_escalated(archive, standing)
     calls = [call for call in escalated if wanted.cause is None or has_cause(call.story, wanted.cause)]
+    escalated_ids = {call.record.call_id for call in escalated}
+    being_undone = [record for record in standing if record.call_id not in escalated_ids]
     unmatched_ids: list[str] = []
     if wanted.ids is not None:
-        calls, unmatched_ids = _keep_named(calls, wanted.ids)
+        names = CallNames(wanted.ids)
+        calls = [call for call in calls if names.matching(call.record, call.story.uuid)]
+        being_undone = list(filter(names.matching, being_undone))
+        matched = [names.matching(call.record, call.story.uuid) for call in calls]
+        unmatched_ids = sorted(set(wanted.ids).difference(*matched, *map(names.matching, being_undone)))
     seqs = [0] * archive.facts.partition_count
     for call in escalated:
         seqs[call.partition] = max(seqs[call.partition], call.seq)
     selection = Selection(
-        calls, _format_token(_Review(len(calls), seqs), archive, wanted), len(standing) - len(escalated), unmatched_ids
+        calls, _format_token(_Review(len(calls), seqs), archive, wanted), len(being_undone), unmatched_ids
     )
     if review is None:
         return selection
@@ -108,19 +114,6 @@ def _find_escalated(archive: Archive, standing: Sequence[CallRecord]) -> list[Es
         for record in standing
         if (story := stories.get(record.call_id)) is not None
     ]
-
-
-def _keep_named(calls: list[EscalatedCall], ids: Sequence[str]) -> tuple[list[EscalatedCall], list[str]]:
-    """The calls that the ids name, and the ids that name none. A backend may print a UUID in another form."""
-    matched = set[str]()
-    forms = {form: text for text in ids for form in (text, as_call_uuid(text)) if form is not None}
-    named = []
-    for call in calls:
-        texts = {forms[name] for name in (call.record.call_id, call.story.call_id, call.story.uuid) if name in forms}
-        if texts:
-            named.append(call)
-            matched |= texts
-    return named, [text for text in ids if text not in matched]
 
 
 def _keep_reviewed(

@@ -75,7 +75,8 @@ def explain_overtaking(last: Decision) -> str:
     if last.outcome is Outcome.OK and last.verdict is not Verdict.REJECT and not last.unsettled:
         return f"call {last.call_id!r} was closed meanwhile: it was {describe_closing(last)}"
     if last.orphaned_effect:
-        return f"call {last.call_id!r} is not closed: its tool has just reported a late effect. Check the backend again"
+        effect = "a late effect" if last.outcome is Outcome.SUCCESS else "an error with a possible effect"
+        return f"call {last.call_id!r} is not closed: its tool has just reported {effect}. Check the backend again"
     return f"call {last.call_id!r} is not resolved: another program has changed it. See `epochfence audit timeline`"
 
 
