@@ -158,7 +158,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "No replica of {{ or $labels.agent $labels.job }} answers, so its undos may not run."
-          command: epochfence audit find --outcome being-undone
+          command: epochfence audit find --unresolved
 
       # An undo that hangs is escalated only after hours. Each replica reports the same value.
       - alert: EpochfenceUndoPending

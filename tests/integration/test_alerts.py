@@ -347,7 +347,8 @@ def _(site):
     with site.agent("gone") as (_, order):
         order()
         before = scrape_agents()
-    yield Cause(before, "", "step/gone/1/a/0", job="epochfence-agents")
+    site.give_up_call("order-8", [(2, {"outcome": Outcome.FAILED})], max_epochs=2)
+    yield Cause(before, "", "step/gone/1/a/0 .* order-8", job="epochfence-agents")
 
 
 # ---- the test -------------------------------------------------------------------------------------------------------

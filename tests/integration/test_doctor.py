@@ -155,7 +155,7 @@ def test_calls_that_wait_for_a_compensator_that_nobody_runs(sandbox: Sandbox) ->
     assert looked(0) == []
     (finding,) = looked(61_000)
     assert (finding.kind, finding.about) == (DiagnosisKind.WAITING_CALLS, f"{sandbox.prefix}epoch-table")
-    assert finding.sentence.startswith("2 calls have been waiting for a compensator for more than 60 s. The oldest is ")
+    assert finding.sentence.startswith("2 calls have been waiting for an undo for more than 60 s. The oldest is ")
     assert processor.stop() == 0
 
 

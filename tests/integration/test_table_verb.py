@@ -130,7 +130,7 @@ def test_alarms_are_found_and_stand_out(cluster: Cluster, prefix: str, table: An
     (stuck,) = table("--status", "ESCALATED").stdout.decode().splitlines()[1:-2]
     assert stuck.split()[2:6] == ["stuck", "1", "ESCALATED", "-"]
     whole, standing = (table(*options).stdout.decode().splitlines() for options in ((), ("--standing",)))
-    assert whole[0].startswith("2 calls of reserve have an effect that may still stand. To undo reserve again: `epochf")
+    assert whole[0].startswith("2 calls of reserve have an effect that may still stand. To resolve reserve, start")
     assert (standing[0], len(standing)) == (whole[0], len(whole) - 1)  # all but the one that is fine
 
 

@@ -21,7 +21,7 @@ from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.stories.sentences import shell_word
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.incident import acted_out
-from tests.support.logs.memory_archive import MemoryArchive
+from tests.support.logs.memory_archive import MemoryArchive, asked_about
 from tests.support.processes.audit_verb import Said, run_audit
 from tests.support.processes.browser import runs_a_foreign_script, show, tab, without_policy
 from tests.support.processes.pages import EVIL, Parsed
@@ -66,10 +66,10 @@ def test_an_incident_as_a_person_reads_it(tell: Tell) -> None:
     words = [" ".join(line.split()) for line in said.out.splitlines()]
     assert "3 calls: 3 opened in the range, 0 before it, 0 cancelled before they opened." in " ".join(words)
     for told in (
-        "unsettled calls 1 a late effect is not undone yet",
+        "unsettled calls 1 a possible late effect is not undone yet",
         "escalated calls 1 no epoch is left: a person must act",
         "double compensations 1 a compensator ran twice for one key",
-        "orphaned effects 1 rejected results that report an effect",
+        "orphaned effects 1 rejected results that may mean an effect",
         "late results 1 rejected as stale: p50 40 ms, p99 40 ms, max 40 ms",
         "ghost writes 1 of a planner without epochs; 1 rejected here, 0 accepted",
         "open to commit 2 calls: p50 40 ms, p99 40 ms, max 40 ms",
@@ -112,7 +112,10 @@ def late_charge(tool: str = "charge") -> MemoryArchive:
 def test_findings_that_may_cost_money_come_first_with_their_remedy(tell: Tell) -> None:
     lines = tell(late_charge()).out.splitlines()
     assert lines[0] == "1 call of charge has an effect that may still stand"
-    assert lines[1:3] == ["To undo charge again:", "  epochfence resolve --tool charge --apply"]
+    assert lines[1:3] == [
+        "To resolve charge, start with this dry run (--ids FILE selects calls):",
+        "  epochfence resolve --tool charge",
+    ]
     told = " ".join(lines)
     assert "1 call of charge had a success after the OK of the compensator pay-1, although orphans=REPORT" in told
     assert "open calls of charge with orphans=COMPENSATE" in told
@@ -136,7 +139,7 @@ def test_a_range_of_it(tell: Tell) -> None:
 
 
 def test_nothing_in_the_range_is_said(tell: Tell) -> None:
-    said = tell(incident(), "--since", "1970-01-01T00:33:20Z")
+    said = tell(asked_about(), "--since", "1970-01-01T00:33:20Z")
     assert (said.code, said.out) == (
         0,
         "m.*: Nothing was decided in this range (asked for: 1970-01-01 00:33:20.000 UTC to the end).\n",

@@ -191,6 +191,6 @@ def test_the_commands_in_a_report_name_its_log(escalated: Path) -> None:
     for option, value in (("--log", address(escalated)), ("--config", str(settings))):
         lines = run_verb("audit", "report", option, value).stdout.decode().splitlines()
         assert [shlex.split(line)[1:] for line in lines if line.startswith("  epochfence ")] == [
-            ["resolve", "--tool", "reserve", "--apply", option, value],
+            ["resolve", "--tool", "reserve", option, value],
             ["audit", "timeline", "7", option, value],
         ]

@@ -84,8 +84,8 @@ def test_a_conversation_is_printed_in_order(staged):
 def test_the_table_has_the_same_words(staged):
     lines = verb(staged, "table").splitlines()
     assert [line.split()[-2] for line in lines if " delivered " in line] == ["kept"]
-    assert "--tool shop/charge --apply" in lines[0]
-    assert "--tool shop/mail --apply" not in lines[0]
+    assert "--tool shop/charge --log" in lines[0]
+    assert "resolve --tool shop/mail" not in lines[0]
     undone = objects(verb(staged, "table", "--outcome", "undone", "--json"))
     assert {one["call_id"] for one in undone} == {"silent", shop.TAKEN_BACK, f"undo/{shop.TAKEN_BACK}"}
     assert verb(staged, "table", shop.TAKEN_BACK).split()[:2] == ["outcome", "undone"]
@@ -93,7 +93,7 @@ def test_the_table_has_the_same_words(staged):
 
 @pytest.mark.parametrize(("name", "code"), [("table", 0), ("doctor", 1)])
 def test_the_advice_names_the_log_that_was_asked(staged, name, code):
-    assert f"--tool shop/charge --apply --log {address(staged)}`" in verb(staged, name, code=code)
+    assert f"--tool shop/charge --log {address(staged)}`" in verb(staged, name, code=code)
 
 
 def test_the_columns_stay_below_their_names_with_the_ids_of_an_agent(folder):
@@ -103,7 +103,7 @@ def test_the_columns_stay_below_their_names_with_the_ids_of_an_agent(folder):
     assert head.index("EVENT") == first.index("TOOL_CALL")
     head, *rows = verb(folder, "resolve", "--tool", "charge", "--done").splitlines()[1:]
     assert {row.index("needs a person") for row in rows if " step/" in row} == {head.index("OUTCOME")}
-    assert "a late effect for 1 of them" in rows[-3]
+    assert "reported a success for 2 of them" in rows[-4]
 
 
 def test_a_timeline_has_the_error_of_each_try(staged):

@@ -121,6 +121,8 @@ class CallsNeedingAPerson:
         if story.undo_call_id is not None:  # it is made of two calls, so it is only read again after a change
             still_waits = state_after(decision) in (None, State.NEEDS_A_PERSON)
             newest = Story.of(decision.call_id, [decision])
+            if newest.undo_failed_at_ms is not None:
+                story = self._stories[decision.call_id] = replace(story, undo_failed_at_ms=newest.undo_failed_at_ms)
             if newest.undo_error:  # its group must be the one in which `resolve --cause` finds it
                 updated = replace(story, undo_error=newest.undo_error, undo_failure=newest.undo_failure)
                 self._stories[decision.call_id] = updated

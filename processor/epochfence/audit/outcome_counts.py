@@ -62,6 +62,8 @@ class Wanted(NamedTuple):
     """Only calls whose tool has not said how it ended, and which no operator has closed."""
     finished: bool = False
     """Only calls that were in doubt, and that a fence has finished or kept."""
+    unresolved: bool = False
+    """Only calls that are being undone or escalated."""
 
     def fits(self, call: CallView) -> bool:
         """Whether the call meets the conditions."""
@@ -70,6 +72,7 @@ class Wanted(NamedTuple):
             and self.state in (None, call.state)
             and (call.is_unchecked or not self.unanswered)
             and (call.is_finished or not self.finished)
+            and (call.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.unresolved)
         )
 
 
@@ -240,11 +243,12 @@ class Overview:
         calls count."""
         chosen = (
             "FROM calls WHERE (?1 IS NULL OR state = ?1) AND (unchecked OR NOT ?2) AND (finished OR NOT ?5)"
+            f" AND (state IN ('{State.BEING_UNDONE}', '{State.NEEDS_A_PERSON}') OR NOT ?6)"
             " AND (?3 IS NULL OR is_named(tool, ?3))"
             " AND (?4 IS NULL OR call_id IN (SELECT call_id FROM marked WHERE is_whole_word >= ?4))"
         )
-        values = wanted.state, wanted.unanswered, wanted.tool, whole_word, wanted.finished
-        newest = self._query(f"SELECT call_id, at_ms {chosen} ORDER BY 2 DESC LIMIT ?6", *values, most)
+        values = wanted.state, wanted.unanswered, wanted.tool, whole_word, wanted.finished, wanted.unresolved
+        newest = self._query(f"SELECT call_id, at_ms {chosen} ORDER BY 2 DESC LIMIT ?7", *values, most)
         if len(newest) < most:
             return newest, len(newest)
         return newest, self._rows(f"SELECT count(*) {chosen}", *values)[0][0]

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, Decided, FileArchive, lacking, read_decisions
-from epochfence.audit.escalated_calls import tools_without_undo
+from epochfence.audit.escalated_calls import CallsNeedingAPerson, tools_without_undo
 from epochfence.audit.outcome_counts import Group, Overview
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.call_view import CallView, State
@@ -26,7 +26,9 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_about_ledger
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter
+from epochfence.stories import Story
 from epochfence.wire.codec import event_decoders
+from epochfence.wire.routing import key_of, partition_of
 from epochfence.wire.schemas import INPUT_TOPICS
 
 # ---- counts over time -------------------------------------------------------------------------------------------
@@ -315,6 +317,8 @@ class Report:
     file_name: str | None = None
     """The name of a log in a file."""
     has_all_partitions: bool = False
+    escalated_before: list[Story] = field(default_factory=list)
+    """Escalated calls that the range does not show. Only `add_earlier_escalations` finds them."""
 
     @property
     def log_name(self) -> str:
@@ -341,6 +345,11 @@ class Report:
     def may_stand_by_tool(self) -> Counter[str | None]:
         """The number of these calls for each tool. None stands for an unknown tool."""
         return Counter(call.call.tool for call in self.may_stand)
+
+    @property
+    def escalated_before_by_tool(self) -> Counter[str | None]:
+        """The number of calls in `escalated_before` for each tool."""
+        return Counter(story.tool for story in self.escalated_before)
 
     def named(self, most: int) -> Iterator[CallName]:
         """The calls of all lists, at most `most` of each list, each call_id once."""
@@ -379,6 +388,7 @@ class Report:
             "outcomes": [{"tool": tool, "by_outcome": _all_states(counts)} for tool, counts in self.outcomes.items()],
             "groups": list(map(_group, self.groups)),
             "may_still_stand": _by_tool(self.may_stand_by_tool),
+            "escalated_before_range": _by_tool(self.escalated_before_by_tool),
             "declared_final_and_not": [
                 {**of_tool._asdict(), "sources": list(of_tool.sources)} for of_tool in self.not_final
             ],
@@ -499,6 +509,24 @@ def make_report(
     report.without_undo = tools_without_undo(archive, waiting)
     _order(report)
     return report
+
+
+def add_earlier_escalations(archive: Archive, report: Report) -> None:
+    """Add the older calls that are still escalated, if the range ends now. Raises as `CallsNeedingAPerson`."""
+    since_ms, until_ms = report.asked
+    if since_ms is None or until_ms is not None:
+        return
+    escalated = CallsNeedingAPerson(archive)
+    escalated.refresh()
+    counted = {waiting.call.call_id for waiting in report.may_stand}
+    for story in escalated.stories:
+        call_id = story.undo_call_id or story.call_id
+        partition = partition_of(key_of(call_id), archive.facts.partition_count)
+        if story.changed_at_ms < since_ms and call_id not in counted and partition in report.partitions:
+            report.escalated_before.append(story)
+    newest = {story.tool: story for story in report.escalated_before}
+    without_undo = {tool for tool, story in newest.items() if not story.has_undo}
+    report.without_undo |= without_undo.difference(report.may_stand_by_tool)
 
 
 def _not_final(archive: Archive, tallies: Iterable["_Tally"]) -> list[NotFinal]:

@@ -123,6 +123,8 @@ class CallView:
     """The reason of the first compensation, in plain words that a model may read."""
     undo_failure: UndoFailure | None = None
     """The kind of the newest failure of the undo."""
+    undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
+    """The time of the newest failure of the undo. `exclude` keeps it out of the publisher's file."""
     closed_by: Closer | None = None
     """The sender of the OK that has closed the live epoch. None if the view has seen no such OK."""
     has_needed_a_person: bool = False
@@ -245,6 +247,7 @@ class CallView:
             undo_failures=undo.undo_failures,
             undo_error=undo.undo_error,
             undo_failure=undo.undo_failure,
+            undo_failed_at_ms=undo.undo_failed_at_ms,
             has_undo=undo.has_undo,
             closed_by=undo.closed_by,
             has_needed_a_person=undo.has_needed_a_person,
@@ -418,6 +421,7 @@ class CallView:
         if self.has_undo:
             self.undo_failure = failure
             self.undo_failures += 1
+            self.undo_failed_at_ms = decision.input.timestamp_ms
             self.undo_error = _error_in(decision) or _refusal_in(payload) or self.undo_error
 
     # ---- the word for the state -------------------------------------------------------------------------------------

@@ -54,6 +54,9 @@ def find(
     finished: Annotated[
         bool, typer.Option("--finished", help="Only calls that were in doubt, and that a fence has finished or kept.")
     ] = False,
+    unresolved: Annotated[
+        bool, typer.Option("--unresolved", help="Only calls that are being undone or escalated.")
+    ] = False,
 ) -> None:
     """Search for calls and show their outcomes.
 
@@ -63,13 +66,14 @@ def find(
 
     Exits with 1 if nothing matches.
     """
-    wanted = Wanted(tool, None if outcome is None else state_named(outcome), unanswered, finished)
+    wanted = Wanted(tool, None if outcome is None else state_named(outcome), unanswered, finished, unresolved)
     within = time_range(since, until)
     if text is not None and not text.strip():
         raise UsageError("TEXT is empty")
     if text is None and wanted == Wanted() and within == ALL_TIME:
         raise UsageError(
-            "give a text, or choose calls by --tool, --outcome, --unanswered, --finished, --since or --until"
+            "give a text, or choose calls by --tool, --outcome, --unresolved, --unanswered, --finished, "
+            "--since or --until"
         )
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     result = search.find(archive, (text or "").strip(), wanted, within, most=limit, anywhere=anywhere)

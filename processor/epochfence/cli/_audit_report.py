@@ -13,6 +13,7 @@ from epochfence.audit.rejected_successes import Rejections, read_rejections
 from epochfence.audit.render.report import write_pages
 from epochfence.audit.report import (
     Report,
+    add_earlier_escalations,
     make_report,
 )
 from epochfence.audit.time_ranges import TimeRange
@@ -22,7 +23,7 @@ from epochfence.cli._log_options import FromDir, Since, Until, log_options, time
 from epochfence.cli._options import BootstrapServers, NoBodies, OnePartition, Prefix
 from epochfence.cli._print_report import report_parts
 from epochfence.cli._streams import notify
-from epochfence.errors import UsageError
+from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories.commands import shell_word
 from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
@@ -64,7 +65,8 @@ def report(
 
     Arguments and results appear only in the per-call pages that --html writes.
 
-    Set the range with --since and --until.
+    Set the range with --since and --until. Without --until, the first line includes older calls that are still
+    escalated.
     """
     if as_json and html_file is not None:
         raise UsageError("choose one of --json and --html")
@@ -76,6 +78,10 @@ def report(
     if from_dir is None:
         now_ms = wall_clock_ms()
     made = make_report(archive, _chosen(archive, partition), within, now_ms=now_ms)
+    try:
+        add_earlier_escalations(archive, made)
+    except EpochfenceError as error:
+        notify(f"calls that were escalated before this range are not counted: {error}")
     lines = Lines()
     log = log_options(bootstrap_servers, prefix)
     rejections = _rejections(archive, made, within)

@@ -19,7 +19,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.settings import load_settings
 from epochfence.stories import state_after
-from epochfence.stories.sentences import is_named
+from epochfence.stories.sentences import describe_orphan, is_named
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision
 
@@ -216,7 +216,7 @@ def decision_notes(decision: Decision) -> str:
     """Warnings about a decision in words, or an empty text."""
     notes = []
     if decision.orphaned_effect:
-        notes.append("an effect that no commit covers")
+        notes.append(describe_orphan(decision.outcome))
     if decision.unsettled:
         notes.append("the call is unsettled")
     return "; ".join(notes)

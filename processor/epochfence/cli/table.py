@@ -34,7 +34,7 @@ def table(
         str | None, typer.Option(metavar="STATUS", help=f"Print only calls with this status: {', '.join(STATUSES)}.")
     ] = None,
     unsettled: Annotated[
-        bool, typer.Option("--unsettled", help="Print only calls with a late effect that is not undone yet.")
+        bool, typer.Option("--unsettled", help="Print only calls with a possible late effect still to undo.")
     ] = False,
     standing: Annotated[
         bool,

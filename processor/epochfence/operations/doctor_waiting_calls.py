@@ -160,8 +160,8 @@ def _waiting(waiting: list[_CallSummary], topic: str, now_ms: int) -> Diagnosis:
     else:
         many = "a call has"
     sentence = (
-        f"{many} been waiting for a compensator for more than {WAITING_S:.0f} s. The oldest is "
+        f"{many} been waiting for an undo for more than {WAITING_S:.0f} s. The oldest is "
         f"{printable(oldest.call_id)} of the tool {printable(oldest.tool)}, for "
-        f"{(now_ms - oldest.live_since_ms) / 1000:.0f} s: check that a compensator for this tool is running"
+        f"{(now_ms - oldest.live_since_ms) / 1000:.0f} s: check that its agent or compensator is running"
     )
     return Diagnosis(Severity.WARNING, DiagnosisKind.WAITING_CALLS, topic, sentence)

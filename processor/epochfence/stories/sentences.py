@@ -25,6 +25,7 @@ _SUBJECT_CHARACTERS = 60
 _LONG_NUMBERS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")
 _CALL_IN_BRACKETS = re.compile(r" \(\S*/\S*\)(?= was not undone)")
 _LATE = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
+_LATE_RESULTS: dict[Outcome | None, str] = {Outcome.SUCCESS: "a late effect", Outcome.UNKNOWN: "a late error"}
 _OF_OUTER = {
     State.BEING_UNDONE: "The call around it is being undone, and its own undo has not begun.",
     State.NEEDS_A_PERSON: "The call around it needs a person.",
@@ -71,6 +72,12 @@ def function_name(tool: str) -> str:
 def is_named(tool: str, name: str) -> bool:
     """Whether an operator means this tool by this name. The name of its agent or server may be left out."""
     return tool == name or tool.endswith(f"/{name}")
+
+
+def describe_orphan(outcome: Outcome | None) -> str:
+    """What a rejected result reports. A tool that has raised or was stopped may have had no effect."""
+    effect = "an effect" if outcome is Outcome.SUCCESS else "a possible effect"
+    return f"{effect} that no commit covers"
 
 
 def headline_of(story: CallView) -> str:
@@ -121,7 +128,8 @@ def reason_of(story: CallView) -> str:
         return "cancelled before it began"
     if story.state is State.FAILED:
         return _LONG_NUMBERS.sub("#", story.tool_error or "no effect")
-    words = filter(None, (_why_given_up(story), _trouble_with_undo(story)))
+    closing = "closed by an operator" if story.closed_by is Closer.PERSON and not story.state.is_open else ""
+    words = filter(None, (_why_given_up(story), _trouble_with_undo(story), closing))
     return _LONG_NUMBERS.sub("#", "; ".join(words))
 
 
@@ -149,7 +157,7 @@ def _why_given_up(story: CallView) -> str:
     if story.given_up_by == "error":
         return story.tool_error or "error"
     if story.given_up_by not in _GIVEN_UP:
-        return "a late effect"
+        return _LATE_RESULTS.get(story.tool_outcome, "given up earlier")
     if story.state in (State.NEEDS_A_PERSON, State.KEPT) and story.tool_outcome in _LATE:
         return f"{_GIVEN_UP[story.given_up_by]}, then {_LATE[story.tool_outcome]}"
     return _GIVEN_UP[story.given_up_by]
@@ -166,8 +174,10 @@ def _trouble_with_undo(story: CallView) -> str:
             return f"the undo fails: {story.undo_error}"
         return "the undo fails"
     if story.state is State.NEEDS_A_PERSON:
-        if story.is_reported:
+        if story.is_reported and story.tool_outcome is Outcome.SUCCESS:
             return "an effect came after the undo"
+        if story.is_reported:
+            return "an error came after the undo"
         return "no undo has succeeded"
     if story.state is State.UNDONE and not story.is_answered and story.opened_at_ms is not None:
         return _silence(story)

@@ -188,7 +188,7 @@ def test_a_transaction_with_a_mail_is_not_advised_to_be_undone_again():
     assert block.sentence.startswith("transaction trip-7 ended with an error")
     assert "--done" in block.command
     assert mail.sentence.endswith("The call around it needs a person.")
-    assert "--apply" not in advice({block.tool: 1})[0].command
+    assert "resolve" not in advice({block.tool: 1})[0].command
     (group,) = make_report(shop.cluster).groups
     assert (
         group.reason == "LookupError: sold out; the undo was refused: its inner call shop/mail was not undone: no undo"

@@ -80,7 +80,7 @@ def test_the_ghost_write_as_a_person_reads_it(tell: Tell) -> None:
         "decided COMMIT. Committed: the compensation of epoch 2 decides the call. Its outcome is OK.",
         "said RESULT SUCCESS by the gateway, calls itself planner, token (0, 1)",
         "decided REJECT STALE_EPOCH. Rejected: epoch 1 is over, and epoch 3 is live. "
-        "It reports an effect that no commit covers. The call is unsettled: this effect must be undone.",
+        "It reports an effect that no commit covers. The call is unsettled: any late effect must be undone.",
         "then COMMITTED, epoch 3 live, unsettled",
     ):
         assert told in words

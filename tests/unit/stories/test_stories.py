@@ -117,7 +117,9 @@ def test_a_call_that_a_person_has_closed_keeps_what_is_known_of_its_effect():
     silent, late = ([call(max_epochs=2), timeout(1), NO_UNDO, *answer] for answer in ([], [result(1)]))
     assert story_of(*silent, by_hand).sentence.endswith("Operator ada recorded that no effect stands.")
     assert story_of(*late, by_hand).sentence.endswith("Operator ada recorded that the effect is gone.")
-    assert reason_of(story_of(*late, kept(2))) == "timed out, then succeeded; the tool has no undo"
+    assert (
+        reason_of(story_of(*late, kept(2))) == "timed out, then succeeded; the tool has no undo; closed by an operator"
+    )
 
 
 def test_calls_that_wait_for_a_person_are_grouped_by_their_late_answers():

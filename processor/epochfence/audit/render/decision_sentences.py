@@ -9,7 +9,7 @@ from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories import State, state_after
 from epochfence.stories.commands import Advice, tool_option
-from epochfence.stories.sentences import function_name
+from epochfence.stories.sentences import describe_orphan, function_name
 
 # ---- escaping ---------------------------------------------------------------------------------------------------
 
@@ -65,11 +65,11 @@ SENTENCES: dict[tuple[Verdict, Reason], str] = {
     (
         Verdict.SETTLE,
         Reason.NONE,
-    ): "Settled: the late effect is undone in epoch {live}. The commit of epoch {committed} stays.",
+    ): "Settled: any late effect is undone in epoch {live}. The commit of epoch {committed} stays.",
     (
         Verdict.SETTLE,
         Reason.DOUBLE_COMPENSATION,
-    ): f"Settled: the late effect is undone in epoch {{live}}, but {_BROKEN_KEY}",
+    ): f"Settled: any late effect is undone in epoch {{live}}, but {_BROKEN_KEY}",
     (Verdict.ESCALATE, Reason.EPOCHS_EXHAUSTED): "Escalated: no epoch is left, so a person must act.",
     (Verdict.REJECT, Reason.STALE_EPOCH): "Rejected: epoch {epoch} is over, and epoch {live} is live.",
     (Verdict.REJECT, Reason.FUTURE_EPOCH): ("Rejected: epoch {epoch} has not begun. Epoch {live} is live."),
@@ -141,9 +141,9 @@ def sentence(decision: Decision) -> str:
         )
     ]
     if decision.orphaned_effect:
-        sentences.append("It reports an effect that no commit covers.")
+        sentences.append(f"It reports {describe_orphan(decision.outcome)}.")
     if decision.unsettled:
-        sentences.append("The call is unsettled: this effect must be undone.")
+        sentences.append("The call is unsettled: any late effect must be undone.")
     if decision.status is Status.ESCALATED and decision.verdict is not Verdict.ESCALATE:
         sentences.append("A person must still act.")
     return " ".join(sentences)
@@ -196,7 +196,8 @@ def advice(
         elif function_name(tool) == TRANSACTION:  # whether it can be undone depends on its calls
             steps.append(Advice(f"To list the calls of {_name(tool, '')}, each with its commands", lists))
         else:
-            steps.append(Advice(f"To undo {_name(tool, '')} again", f"epochfence resolve {chosen} --apply{log}"))
+            when = f"To resolve {_name(tool, '')}, start with this dry run (--ids FILE selects calls)"
+            steps.append(Advice(when, f"epochfence resolve {chosen}{log}"))
     return steps
 
 

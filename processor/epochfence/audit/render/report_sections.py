@@ -35,10 +35,11 @@ class ReportSections(NamedTuple):
 
 def report_sections(report: Report, most_rows: int, log_options: str = "") -> ReportSections:
     """The sections of a report. Each list of calls has at most `most_rows`. `log_options` go into the commands."""
+    flagged = len(report.flagged) + sum(story.is_only_flagged for story in report.escalated_before)
     return ReportSections(
-        may_stand=standing_effects(report.may_stand_by_tool) if report.may_stand else "",
+        may_stand=_headline(report),
         advice=report_advice(report, log_options),
-        flagged=only_flagged(len(report.flagged)) if report.flagged else "",
+        flagged=only_flagged(flagged) if flagged else "",
         not_final=[was_not_final(*tool) for tool in report.not_final],
         range=range_words(report),
         figures=list(_figures(report)),
@@ -47,10 +48,21 @@ def report_sections(report: Report, most_rows: int, log_options: str = "") -> Re
     )
 
 
+def _headline(report: Report) -> str:
+    earlier = report.escalated_before_by_tool
+    by_tool = report.may_stand_by_tool + earlier
+    if not by_tool:
+        return ""
+    if not earlier:
+        return standing_effects(by_tool)
+    return f"{standing_effects(by_tool)}. That includes {earlier.total():,} escalated before this range"
+
+
 def report_advice(report: Report, log_options: str = "") -> list[Advice]:
     """The commands for the calls whose effect may still exist."""
     flagged = {waiting.call for waiting in report.flagged}
     tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in flagged)
+    tools.update(story.tool for story in report.escalated_before if not story.is_only_flagged)
     return advice(tools, report.without_undo, log_options)
 
 
@@ -96,13 +108,13 @@ def from_to(within: TimeRange) -> str:
 
 def _figures(report: Report) -> Iterator[Figure]:
     """The counts in the protocol's words, the most urgent first."""
-    yield _alarm("unsettled calls", len(report.unsettled), "a late effect is not undone yet")
+    yield _alarm("unsettled calls", len(report.unsettled), "a possible late effect is not undone yet")
     yield _alarm("escalated calls", len(report.escalated), "no epoch is left: a person must act")
     reported = len(report.reported) + len(report.flagged)
-    yield Figure("reported effects", reported, "a success came after a final OK", is_alarm=reported > 0)
+    yield Figure("reported effects", reported, "a success or error came after a final OK", is_alarm=reported > 0)
     yield _alarm("double compensations", times(report.double_compensations), "a compensator ran twice for one key")
 
-    meaning = "rejected results that report an effect"
+    meaning = "rejected results that may mean an effect"
     if report.undone_since:
         meaning += f"; {report.undone_since:,} undone since"
     yield _alarm("orphaned effects", times(report.orphaned_effects), meaning)
@@ -153,14 +165,14 @@ def _lists(report: Report, most_rows: int) -> Iterator[CallList]:
         return CallList(title, about, columns, rows, len(calls))
 
     until = f"Until {when(report.as_of_ms)}."
-    about = f"A late effect is not undone yet. {until}"
+    about = f"A possible late effect is not undone yet. {until}"
     yield listed("unsettled at the end", about, report.unsettled, _WAITING, _waiting)
     about = f"No epoch is left: a person must act. {until}"
     yield listed("escalated at the end", about, report.escalated, _WAITING, _waiting)
-    about = "A success came after a final OK."
+    about = "A success or error came after a final OK."
     yield listed("reported at the end", about, report.reported, _WAITING, _waiting)._replace(is_rare=True)
     yield listed("flagged under rules 1, at the end", about, report.flagged, _WAITING, _waiting)._replace(is_rare=True)
-    about = f"Rejected results that report an effect. Undone since: {report.undone_since:,}."
+    about = f"Rejected results that may mean an effect. Undone since: {report.undone_since:,}."
     yield listed("orphaned effects", about, report.orphaned_effects, _NOTED, _noted)
     about = "A compensator ran twice for one key. It is not idempotent."
     yield listed("double compensations", about, report.double_compensations, _NOTED, _noted)

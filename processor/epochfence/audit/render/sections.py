@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from epochfence.audit.report import CallName
+from epochfence.audit.time_ranges import when
 from epochfence.stories import Story
 from epochfence.stories.bodies import answer_of, arguments_of
 from epochfence.stories.sentences import labels_of
@@ -110,3 +111,5 @@ def story_fields(story: Story, *, whole: bool = False, conversation: bool = True
         yield StoryField("key", story.idempotency_key)
     if uuid := story.uuid:
         yield StoryField("uuid", uuid)
+    if story.state.is_open and story.undo_failed_at_ms is not None:
+        yield StoryField("last undo", f"failed {when(story.undo_failed_at_ms)}")
