@@ -18,6 +18,7 @@ from epochfence.wire.codec import FRAME_BYTES, SINGLE_OBJECT_MAGIC, DecisionEnco
 from epochfence.wire.fingerprint import fingerprint, fingerprint_key
 from epochfence.wire.schemas import INPUT_TOPICS, load_schema
 from tests.support.logs.builders import Log, call, result
+from tests.support.markdown import blocks, section
 from tests.support.processes.faust_worker import FaustWorker
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.fenced import Fenced
@@ -27,6 +28,7 @@ from tests.support.waiting import stays, until
 
 pytestmark = pytest.mark.integration
 
+PAGE = Path(__file__).parents[2] / "docs/clients/decisions.md"
 EXAMPLE = "examples.faust_planner"
 ORDERS = [f"order-{number}" for number in range(12)]
 
@@ -145,6 +147,15 @@ def test_an_agent_that_is_exactly_once_answers_dispatches(fenced: Fenced, tmp_pa
     committed = commits_of(sandbox, "acted-")
     assert len({each.call_id for each in committed}) == len(committed) == 5
     assert {each.committed_outcome for each in committed} == {Outcome.SUCCESS}
+
+
+def test_the_reader_of_the_manual_prints_a_decision(sandbox, tmp_path):
+    (program,) = blocks(section(PAGE.read_text(), "Faust"), "python")
+    program = program.replace("localhost:9092", sandbox.bootstrap).replace('"epochfence.', f'"{sandbox.prefix}')
+    (tmp_path / "reader.py").write_text(program)
+    sandbox.send_raw("decisions", [(b"k", value_of(committed_of("order-7")))])
+    with FaustWorker(sandbox, "reader", tmp_path) as worker:
+        until(lambda: "order-7 COMMIT" in worker.said(), "the decision is printed", 90)
 
 
 def test_a_view_never_sees_what_was_aborted(sandbox: Sandbox, tmp_path: Path) -> None:
@@ -318,3 +329,43 @@ def test_where_the_topics_are_missing_the_worker_says_so_and_makes_none(
             assert f"topics are missing: {prefix}decisions. `epochfence topics apply` makes them" in worker.said()
         there = {topic for topic in sandbox.admin.list_topics(timeout=60).topics if topic.startswith(prefix)}
         assert there == {f"{prefix}orders"}
+
+
+COUNTING = """
+counts = app.Table("counts", default=int, partitions={partitions})
+
+@app.agent(decisions_topic(app))
+async def count(stream):
+    async for committed in stream:
+        counts[committed.decision.call_id] += 1
+        print(json.dumps(dict(count=counts[committed.decision.call_id])), file=output, flush=True)
+"""
+
+
+def test_a_table_with_exactly_once_survives_a_worker_that_joins_and_leaves(sandbox, tmp_path):
+    """The first worker becomes the standby of some partitions, and gets them back."""
+    header = SHIPPING.format(topic="decisions_topic", guarantee="exactly_once", commit_interval=0.2).split("@app")[0]
+    for module in ("first", "second"):
+        (tmp_path / f"{module}.py").write_text(header + COUNTING.format(partitions=sandbox.partitions))
+    writer = Producer({"bootstrap.servers": sandbox.bootstrap})
+    places = [TopicPartition(f"{sandbox.prefix}decisions", partition) for partition in range(sandbox.partitions)]
+
+    def decide_in_each_partition(seq):
+        for place in places:
+            decision = replace(committed_of(f"call-{place.partition}"), seq=seq)
+            writer.produce(place.topic, value_of(decision), partition=place.partition)
+        assert writer.flush(60) == 0
+        until(lambda: {each.offset for each in group.committed(places, 60)} == {seq}, f"seq {seq} is committed", 90)
+
+    with (
+        closing(Consumer(sandbox.reader_config | {"group.id": f"{sandbox.prefix}view.shipping"})) as group,
+        FaustWorker(sandbox, "first", tmp_path) as first,
+    ):
+        decide_in_each_partition(1)
+        with FaustWorker(sandbox, "second", tmp_path) as second:
+            until(lambda: "Worker ready" in second.said(), "the second worker has its partitions", 90)
+            decide_in_each_partition(2)
+        decide_in_each_partition(3)
+    assert second.lines()
+    counts = [json.loads(line)["count"] for line in first.lines() + second.lines()]
+    assert sorted(counts) == sorted([1, 2, 3] * sandbox.partitions)

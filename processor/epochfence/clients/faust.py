@@ -28,6 +28,7 @@ Example:
 """
 
 import asyncio
+import warnings
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from typing import Any, TypeVar, cast
@@ -35,6 +36,7 @@ from typing import Any, TypeVar, cast
 from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient
 
+from epochfence.clients.faust_batches import OpenBatches
 from epochfence.clients.faust_progress import PartitionProgress
 from epochfence.errors import ClusterError, UsageError, extra
 from epochfence.log.committed_decision import CommittedDecision, decision_of
@@ -58,6 +60,7 @@ from epochfence.wire.schemas import TOPIC_OF_EVENT
 with extra("faust"):
     import faust
     from aiokafka.client import ConnectionGroup
+    from faust.exceptions import AlreadyConfiguredWarning
     from faust.transport.drivers import aiokafka as driver
     from faust.types import EventT, FutureMessage, Message, ProcessingGuarantee
 
@@ -309,6 +312,10 @@ class _CommittedThread(driver.AIOKafkaConsumerThread):
         self.fetched_to = {place: state.position for place, state in states.items() if state.has_valid_position}
         return records
 
+    async def _highwaters(self, partitions: Any) -> Any:
+        """Ask the broker. With exactly_once Faust uses the end of its last fetch, and so restores too little."""
+        return await self._ensure_consumer().end_offsets(partitions)
+
     async def commit(self, offsets: Any) -> bool:
         """Commit as Faust does. After a crash this thread ends, and Faust would wait for its answer for ever."""
         committing = asyncio.ensure_future(super().commit(offsets))
@@ -377,7 +384,15 @@ class _CommittedConsumer(driver.Consumer):
     async def on_partitions_assigned(self, assigned: Any, generation_id: int = 0) -> None:
         """Begin afresh, because another worker may have had the partitions."""
         self._progress.clear()
+        if self.in_transaction:
+            await self._stop_standby_producers(assigned)
         await super().on_partitions_assigned(assigned, generation_id)
+
+    async def _stop_standby_producers(self, assigned: Any) -> None:
+        """Faust keeps the producer of a partition that turns standby, and uses it after its new owner has fenced it."""
+        transactions: Any = self.transactions
+        active = transactions._tps_to_transactional_ids(assigned)
+        await transactions._stop_transactions(set(transactions.producer._transaction_producers) - active)
 
     async def seek_to_committed(self) -> Any:
         """Continue at the first decision that is not finished. Faust also calls this after it has dropped a fetch."""
@@ -477,6 +492,13 @@ class _CommittedConsumer(driver.Consumer):
         self._collect_acks()
         super().stop_flow()
 
+    async def _wait_for_ack(self, timeout: float) -> None:
+        """A shutdown must not wait for a batch whose loop has ended."""
+        if self.app.should_stop and not self.flow_active:
+            transport: Any = self.transport
+            await transport.open_batches.close_abandoned()
+        await super()._wait_for_ack(timeout)
+
     def _filter_tps_with_pending_acks(self, topics: Any = None) -> Any:
         self._collect_acks()
         return super()._filter_tps_with_pending_acks(topics)
@@ -506,6 +528,10 @@ def _read_committed(app: faust.App) -> None:
     if transport.Consumer is not _CommittedConsumer:
         transport.Consumer = _CommittedConsumer
         transport.decision_topics = {}
+        transport.open_batches = OpenBatches(DecisionsTopic)
+        conf: Any = app.conf
+        with warnings.catch_warnings(action="ignore", category=AlreadyConfiguredWarning):
+            conf.Stream = transport.open_batches.extend(conf.Stream)
 
 
 def _refuse_other_drivers(app: faust.App) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -11,12 +12,13 @@ import faust
 import pytest
 from aiokafka.partitioner import DefaultPartitioner
 from faust.exceptions import AlreadyConfiguredWarning
-from faust.types import TP
+from faust.types import TP, Message
 
 from epochfence.clients.faust import acting_on_dispatches, decisions_topic, event_topic
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
 from epochfence.settings import Settings
+from epochfence.testing import run
 from epochfence.wire.codec import encode_event
 from epochfence.wire.routing import partition_of
 from tests.support.logs.builders import call, timeout
@@ -221,3 +223,37 @@ def test_a_handler_that_the_shutdown_cancels_is_not_committed() -> None:
         assert reading.finish(1) is None
 
     reads(read)
+
+
+BATCHES = {
+    "take": lambda stream: stream.take(3, within=60),
+    "filter and take": lambda stream: stream.filter(bool).take(3, within=60),
+    "take_events": lambda stream: stream.take_events(3, 60),
+}
+
+
+@pytest.mark.parametrize("batches", BATCHES.values(), ids=BATCHES)
+def test_a_restarted_agent_gets_the_decisions_behind_its_failed_batch(batches):
+    async def main():
+        agents = app()
+        stream = decisions_topic(agents, SETTINGS).stream()
+        agents.flow_control.resume()
+        messages = [Message("shop.decisions", 0, offset, 0, 0, [], None, None, None) for offset in range(1, 10)]
+        for message in messages:
+            message.generation_id = agents.consumer_generation_id
+            await stream.channel.put(agents.create_event(None, message.offset, [], message))
+
+        async def agent():
+            async for batch in batches(stream):
+                raise ValueError([getattr(item, "value", item) for item in batch])
+
+        for expected in ([1, 2, 3], [4, 5, 6], [7, 8, 9]):
+            with pytest.raises(ValueError, match=re.escape(str(expected))):
+                await asyncio.wait_for(agent(), 600)
+            await asyncio.sleep(5)  # until Faust's supervisor restarts the agent
+            assert [message.offset for message in messages if message.acked] == list(range(1, expected[0]))
+        await agents.transport.open_batches.close_abandoned()
+        assert all(message.acked for message in messages)
+        await stream.stop()
+
+    run(main())

@@ -1,0 +1,71 @@
+"""Keeps the batches of a Faust stream open while its agent restarts.
+
+Without this, an exception in `async for batch in stream.take(...)` loses records:
+
+1. The loop drops its generator, and Python closes it.
+2. The generator removes its buffer from the stream, and turns automatic acknowledgements on again.
+3. A background task still reads the stream. It acknowledges every queued record, and nobody has seen them.
+
+So the generator belongs to the stream, and the restarted agent continues it.
+"""
+
+import weakref
+from collections.abc import AsyncGenerator, Callable
+from types import AsyncGeneratorType
+from typing import Any, NamedTuple
+
+_BATCH_METHODS = ("take", "take_events", "take_with_timestamp", "noack_take")
+
+
+class _Reader(AsyncGenerator[Any, None]):
+    """One loop's handle on a generator. Dropping the handle does not close the generator."""
+
+    def __init__(self, batches: AsyncGenerator[Any, None]) -> None:
+        self._batches = batches
+
+    def asend(self, value: None) -> Any:
+        return self._batches.asend(value)
+
+    def athrow(self, *error: Any) -> Any:
+        return self._batches.athrow(*error)
+
+
+class _Entry(NamedTuple):
+    batches: "AsyncGeneratorType[Any, None]"
+    call: object
+    """The method and the arguments that created the generator."""
+    reader: "weakref.ref[_Reader]"
+
+
+class OpenBatches:
+    """The batch generators of an app's streams that read a topic of `topic_class`."""
+
+    def __init__(self, topic_class: type) -> None:
+        self._topic_class = topic_class
+        self._by_stream: dict[Any, _Entry] = {}
+
+    def extend(self, stream_class: type) -> type:
+        """Create a subclass of the app's stream class whose batches are kept here."""
+        methods = {name: self._wrap(getattr(stream_class, name)) for name in _BATCH_METHODS}
+        return type(stream_class.__name__, (stream_class,), methods)
+
+    def _wrap(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        def take(stream: Any, *args: Any, **kwargs: Any) -> Any:
+            if not isinstance(stream.channel, self._topic_class):
+                return method(stream, *args, **kwargs)
+            self._by_stream = {root: entry for root, entry in self._by_stream.items() if entry.batches.ag_frame}
+            root = stream.get_root_stream()  # `filter` derives a new stream at each restart
+            call = (method, args, kwargs)
+            entry = self._by_stream.get(root)
+            batches = entry.batches if entry and entry.call == call else method(stream, *args, **kwargs)
+            reader = _Reader(batches)
+            self._by_stream[root] = _Entry(batches, call, weakref.ref(reader))
+            return reader
+
+        return take
+
+    async def close_abandoned(self) -> None:
+        """Acknowledge the last batch of each loop that has ended. Call it only when no more records are delivered."""
+        for entry in list(self._by_stream.values()):
+            if entry.reader() is None:
+                await entry.batches.aclose()
