@@ -46,22 +46,33 @@ class Lease:
 
     async def extend_for_request(self, number: int) -> bool:
         """Restart the timeout of the try `number`. Returns False if another process has gone on with the call."""
+        asked_s = asyncio.get_running_loop().time()
         until_ms = self._calls.now_ms() + self._length_ms
         self._run.restart(self._run.tool.longest_ms / 1000)
         tries = await self._renew(self._length_ms)
-        return tries.begun == number and tries.ending is None and self._calls.now_ms() < until_ms
+        return tries.begun == number and tries.ending is None and self._is_confirmed_in_time(asked_s, until_ms)
 
     async def take_next(self, reading: Reading) -> Reading | None:
         """Begin the try after those of `reading`, and restart the run's timeout. None if the tool must not start."""
         tool = self._run.tool
+        asked_s = asyncio.get_running_loop().time()
         until_ms = self._calls.now_ms() + self._length_ms
         self._run.restart(tool.longest_ms / 1000)
         begun = self._with_request(rules.begin_try(reading.tries, until_ms, tool.settle_ms), self._length_ms)
         if not await self._ledger.replace(reading, begun):
             return None
-        if self._calls.now_ms() >= until_ms:
+        if not self._is_confirmed_in_time(asked_s, until_ms):
             return None  # this process was paused, and others may have gone on
         return Reading(begun, reading.entries + 1)
+
+    def _is_confirmed_in_time(self, asked_s: float, until_ms: int) -> bool:
+        """Whether other processes still expect a request of this try.
+
+        The log's clock shows only an entry that was written late, because a late answer sets that clock back by its
+        own delay. So this process's clock must agree.
+        """
+        waited_ms = (asyncio.get_running_loop().time() - asked_s) * 1000
+        return self._calls.now_ms() < until_ms and waited_ms < max(self._length_ms, self._run.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
         due_s = self._run.deadline_s

@@ -191,13 +191,19 @@ class UndoLease:
 
     async def _release(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         """Record the end of a stage. If another process has taken over meanwhile, log that the undo was too slow."""
-        if not await retry(partial(self._write, call, entry)):
+        is_accepted = await retry(partial(self._write, call, entry))
+        if not is_accepted and not await retry(partial(self._is_next_entry, entry)):
             log.error(
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
                 tool=self._tool.name,
                 call_id=undone_by(self._run.call_id, {}) or self._run.call_id,
                 what_to_do="check the later calls on the same thing",
             )
+
+    async def _is_next_entry(self, entry: UndoLeaseEntry) -> bool:
+        """Whether a rejected entry is in its place already, from an append whose acknowledgement was lost."""
+        later = await self._ledger.entries(await self._ledger.head(), self._entries)
+        return bool(later) and later[0].entry == entry
 
     async def _write(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
         """Append an entry to the ledger. Returns False if another process has written to it meanwhile."""
