@@ -1,0 +1,172 @@
+"""A rollback or an undo is interrupted between two of its writes, or waits for longer than they count."""
+
+import asyncio
+
+import pytest
+
+from epochfence.calls import Key
+from epochfence.calls.rollback.by_an_operator import NO_PROCESS, OperatorRollback
+from epochfence.calls.rollback.retention import for_each
+from epochfence.errors import ClusterError
+from epochfence.protocol.events import Timeout, ToolCall
+from epochfence.protocol.vocabulary import Cause
+from tests.support.logs.scripted_calls import (
+    FAILS,
+    Reply,
+    about,
+    now,
+    of_type,
+    scenario,
+    to_ledger,
+)
+
+
+async def read_news(replica, bookmark=None):
+    return await replica.calls.unseen("trip", bookmark, lambda _: False)
+
+
+@scenario
+async def test_no_undo_begins_before_its_conversation_is_told(fleet):
+    replica = await fleet.replica()
+    await replica.book("a")
+    replica.fail(to_ledger("conversation/"))
+    with pytest.raises(ClusterError):
+        await replica.calls.undo("a")
+    await asyncio.sleep(20)
+    assert (fleet.seats, fleet.states) == (["a"], {"a": "done"})
+
+
+@pytest.mark.parametrize(("method", "name"), [("undo", "a"), ("rollback", "trip")])
+@scenario
+async def test_a_request_that_fails_after_its_opening_is_taken_up_two_seconds_later(fleet, method, name):
+    replica = await fleet.replica()
+    await replica.book("a")
+    replica.fail(of_type(Timeout, cause=Cause.CANCELLED, epoch=1))
+    with pytest.raises(ClusterError):
+        await getattr(replica.calls, method)(name)
+    await asyncio.sleep(5)
+    assert fleet.undo.times == about([2])
+
+
+@pytest.mark.parametrize(("seconds", "told"), [(59, 1), (61, 0)])
+@scenario
+async def test_a_history_looks_out_for_an_announced_call_for_a_minute(fleet, seconds, told):
+    replica = await fleet.replica()
+    replica.fail(of_type(ToolCall, call_id="a"))
+    with pytest.raises(ClusterError):
+        await replica.book("a")
+    await asyncio.sleep(seconds)
+    bookmark = (await replica.calls.unseen("trip", None, lambda _: True)).bookmark
+    asked = []
+    await replica.calls.unseen("trip", bookmark, asked.append)
+    assert len(asked) == told
+
+
+@scenario
+async def test_a_history_learns_of_an_undo_that_opens_after_its_reading(fleet):
+    replica = await fleet.replica()
+    await replica.book("a")
+    replica.delay(of_type(ToolCall, call_id="undo/a"), 59.5)
+    undoing = asyncio.create_task(replica.calls.undo("a"))
+    await asyncio.sleep(59)
+    early = await read_news(replica)
+    await undoing
+    assert (len(early.taken_back), len((await read_news(replica, early.bookmark)).taken_back)) == (0, 1)
+
+
+@pytest.mark.parametrize(("seconds", "entries"), [(9.9, 2), (10.1, 3)])
+@scenario
+async def test_an_undo_is_announced_again_after_ten_seconds(fleet, seconds, entries):
+    replica = await fleet.replica()
+    await replica.book("a")
+    await replica.book("b")
+    fleet.undo.replies = [Reply(seconds)]
+    await replica.calls.rollback("trip")
+    assert (await replica.calls.log.head("conversation/trip")).count == 3 + entries
+
+
+@scenario
+async def test_a_rollback_cancels_a_call_whose_opening_is_still_on_its_way(fleet):
+    replica = await fleet.replica()
+    replica.delay(of_type(ToolCall, call_id="a"), 5)
+    caller = await replica.start("a")
+    report = await replica.calls.rollback("trip")
+    await caller
+    assert (report.undone, report.not_undone, fleet.tool.times) == ([], [], [])
+
+
+@scenario
+async def test_a_rollback_outlives_its_caller_and_leaves_no_task(fleet):
+    replica = await fleet.replica()
+    await replica.start("a")
+    await replica.start("b")
+    tasks = len(asyncio.all_tasks())
+    fleet.undo.replies = [Reply(2)]
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(replica.calls.rollback("trip"), 1)
+    await asyncio.sleep(10)
+    assert (fleet.released, fleet.undo.times) == (["b", "a"], about([2, 4]))
+    assert len(asyncio.all_tasks()) == tasks
+
+
+@pytest.mark.parametrize(("starts_at", "takes", "undone"), [(6.9, 0, 1), (6.9, 5, 1), (10.1, 0, 0)])
+@scenario
+async def test_a_replica_without_the_tool_gives_the_others_ten_seconds_to_begin(fleet, starts_at, takes, undone):
+    first = await fleet.replica()
+    await first.book("a")
+    await first.crash()
+    fleet.undo.replies = [Reply(takes)]
+    rollback = asyncio.create_task((await fleet.replica(name="other")).calls.rollback("trip"))
+    await asyncio.sleep(starts_at)
+    assert rollback.done() is not bool(undone)
+    await fleet.replica()  # it leaves the first 3 s to others
+    assert len((await rollback).undone) == undone
+
+
+@pytest.mark.parametrize(("wait_s", "ends_at"), [(60, 10.5), (3, 3.5)])
+@scenario
+async def test_an_operator_waits_ten_seconds_for_a_sign_of_an_agent(fleet, wait_s, ends_at):
+    replica = await fleet.replica()
+    await replica.book("a")
+    await replica.close()
+    began_s = now()
+    operator = OperatorRollback(replica.calls.log)
+    await operator.choose_call("a")
+    assert [line.reason async for line in operator.apply(await operator.lines(), wait_s)] == [NO_PROCESS]
+    assert now() - began_s == about(ends_at)
+
+
+@pytest.mark.parametrize(("failing", "begun"), [(63, 64), (64, 128), (128, 129)])
+@scenario
+async def test_a_failed_step_of_a_plan_is_raised_after_its_batch_has_ended(fleet, failing, begun):
+    async def step(number):
+        await (FAILS if number == failing else Reply(1)).play()
+        ended.append(number)
+
+    ended = []
+    with pytest.raises(ConnectionError):
+        await for_each(range(129), step)
+    assert sorted([*ended, failing]) == list(range(begun))
+
+
+@pytest.mark.parametrize("ledger", ["last-released/", "withheld/", "shared/"])
+@pytest.mark.parametrize("is_written", [False, True])
+@scenario
+async def test_a_shared_call_goes_with_its_last_holder_although_that_replica_dies(fleet, ledger, is_written):
+    async def outer(call):
+        return (await replica.book("shared", identity=Key("shared"), outer=call.run)).payload
+
+    replica = await fleet.replica()
+    await replica.book("shared", identity=Key("shared"), conversation="other")
+    await replica.book("holder", execute=outer)
+    await replica.calls.rollback("other")
+    assert fleet.seats == ["shared"]
+    replica.delay(to_ledger(ledger, "close" if ledger == "withheld/" else "append"), 100, is_written=is_written)
+    await replica.calls.undo("holder", wait=False)
+    await asyncio.sleep(5)
+    await replica.crash()
+    other = await fleet.replica()
+    await asyncio.sleep(20)
+    assert fleet.seats == []
+    await other.book("shared", identity=Key("shared"))
+    assert fleet.seats == ["shared"]
