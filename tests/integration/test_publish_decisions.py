@@ -177,7 +177,7 @@ def test_void_decisions_are_left_out_also_after_a_start_in_the_middle_of_a_run(s
 
     # A publisher that died after the first record of that run has left this as the last record.
     counts = sandbox.read(TOPIC)[0][-2]
-    ids, _ = json.loads((sandbox.directory / "state.decisions").read_text())
+    ids, *_ = json.loads((sandbox.directory / "state.decisions").read_text())
     position = f"{' '.join(ids)} 201 {json.loads(counts.value)['offset']}"
     writer.produce(sandbox.prefix + TOPIC, counts.value, b"counts", 0, headers={"epochfence.position": position})
     assert writer.flush(60) == 0

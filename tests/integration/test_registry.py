@@ -147,7 +147,8 @@ def test_confluents_deserializer_reads_published_outcomes_and_decisions(server, 
         options = ["--answers", "--decisions", "--bodies", "--once", "--state", str(tmp_path / "publish.db")]
         options += ["--config", str(tmp_path / "publish.toml"), *where(cluster, prefix)]
         done = run_verb("publish", "--format", "avro", *options)
-        assert done.stdout == b"published 3 records\n", done.stderr
+        summary = f"published 1 record to {prefix}outcomes and 2 records to {prefix}published-decisions\n"
+        assert done.stdout.decode() == summary, done.stderr
         refused = run_verb("publish", "--format", "json", *options)
         assert (refused.returncode, b"use --format avro" in refused.stderr) == (2, True)
         ((record,),) = sandbox.read("outcomes")

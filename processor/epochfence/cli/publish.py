@@ -97,4 +97,13 @@ def publish(
         with_bodies=bodies,
     )
     written = publisher.publish(settings, find_cluster(settings), options, StopFlag())
-    typer.echo(f"published {written:,} record{'' if written == 1 else 's'}")
+    typer.echo(_summary(written))
+
+
+def _summary(written: dict[str, int]) -> str:
+    """The number of records. The topics are named if there are two."""
+    parts = []
+    for topic, count in written.items():
+        records = f"{count:,} record{'' if count == 1 else 's'}"
+        parts.append(f"{records} to {topic}" if len(written) > 1 else records)
+    return f"published {' and '.join(parts)}"

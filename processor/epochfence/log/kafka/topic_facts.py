@@ -48,7 +48,10 @@ def describe_topics(
         if not missing:
             return futures
         if time.monotonic() > deadline:
-            raise UsageError(f"topics are missing: {', '.join(missing)}. `epochfence topics apply` creates them")
+            raise UsageError(
+                f"topics are missing: {', '.join(missing)}. `epochfence topics apply` creates them. "
+                "If the log exists, check the setting topic_prefix (--prefix)"
+            )
         if stopping():
             raise Stopped
         time.sleep(_ASK_AGAIN_S)

@@ -14,6 +14,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from epochfence.errors import StoreError, UsageError
 from epochfence.logger import Log
+from epochfence.operations.publishing.state_files import warn_of_other_log
 from epochfence.system.files import replace_file
 from epochfence.system.locks import try_lock
 
@@ -68,14 +69,16 @@ def choose_position(in_topic: Position | None, in_file: Position | None, *, was_
     return max(in_topic, in_file)
 
 
-_CONTENT = TypeAdapter(tuple[TopicIds, dict[int, Position]])
+_CONTENT = TypeAdapter(tuple[TopicIds, dict[int, Position], str])
+"""The last item is the topic prefix."""
 
 
 class PositionFile:
     """The file of positions, which one process has at a time. Raises UsageError if it is in use or cannot be made."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, prefix: str = "") -> None:
         self.path = path
+        self._prefix = prefix
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             self._lock = Path(f"{path}.lock").open("a")  # noqa: SIM115 - `close` closes it
@@ -92,17 +95,20 @@ class PositionFile:
     def load(self, ids: TopicIds) -> dict[int, Position]:
         """The position of each partition. There are none if the file is missing, damaged, or for other topics."""
         try:
-            stored_ids, positions = _CONTENT.validate_json(self.path.read_bytes())
+            stored_ids, positions, prefix = _CONTENT.validate_json(self.path.read_bytes())
         except FileNotFoundError:
             return {}
         except (OSError, ValidationError):
             log.warning("the state file cannot be read, and is ignored", state=str(self.path))
+            return {}
+        if (prefix, stored_ids.source) != (self._prefix, ids.source):
+            warn_of_other_log(self.path)
             return {}
         return positions if stored_ids == ids else {}
 
     def save(self, ids: TopicIds, positions: dict[int, Position]) -> None:
         """Replace the content. Raises StoreError."""
         try:
-            replace_file(self.path, _CONTENT.dump_json((ids, positions)).decode(), private=True)
+            replace_file(self.path, _CONTENT.dump_json((ids, positions, self._prefix)).decode(), private=True)
         except OSError as error:
             raise StoreError(f"cannot write {self.path}: {error}. Name another file with --state") from None

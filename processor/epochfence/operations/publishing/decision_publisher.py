@@ -36,6 +36,7 @@ from epochfence.operations.publishing.decision_records import DecisionRecords
 from epochfence.operations.publishing.decision_topics import DecisionTopics, Start
 from epochfence.operations.publishing.gapless_writer import GaplessWriter
 from epochfence.operations.publishing.options import PublisherOptions
+from epochfence.operations.publishing.state_files import POSITIONS_SUFFIX
 from epochfence.operations.publishing.status import PublisherStatus
 from epochfence.operations.publishing.target import register_schema, require_rights
 from epochfence.protocol.ledgers import is_about_ledger
@@ -73,13 +74,13 @@ class DecisionPublisher:
         self._decoder = OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin))
         self._topics = DecisionTopics(settings, bootstrap, admin, stopping, is_avro=options.is_avro)
         source_id = topic_facts(admin, reader_config(settings, bootstrap), prefix).decisions_topic_id
-        path = Path(f"{options.state_path(prefix, source_id)}.decisions")
-        self._file = stack.enter_context(closing(PositionFile(path)))
+        path = Path(f"{options.state_path(prefix, source_id)}{POSITIONS_SUFFIX}")
+        self._file = stack.enter_context(closing(PositionFile(path, prefix)))
         self._first_start: Start | None = self._topics.find_start(self._file)
         self._schema_id = None
         if options.is_avro:
             self._schema_id = register_schema(settings, self._topics.target, published_decision_schema_text(), stopping)
-        log.info("publishing", topic=self._topics.target, state=str(path))
+        self.state_path = path
 
     def run(self) -> None:
         """Publish until it must stop, or without `follow` until the decisions from before the start are written."""

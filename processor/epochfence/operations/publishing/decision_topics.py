@@ -1,7 +1,7 @@
 """Checks the topic `published-decisions`, and finds the place at which the publisher continues."""
 
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import NamedTuple
 
 from confluent_kafka import Message
@@ -9,7 +9,8 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
 from epochfence.log.interface import Bounds
-from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, wait
+from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, failed_with, wait
+from epochfence.log.kafka.errors import NO_ANSWER
 from epochfence.log.kafka.options import lookup_config, reader_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
 from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, descriptions_of, topic_facts
@@ -86,13 +87,16 @@ class DecisionTopics:
         )
 
     def _fetch_target_config(self) -> dict[str, str]:
-        """The settings of the published topic, as far as the cluster shows them to this client."""
+        """The settings of the published topic, or none if the cluster refuses to show them. Silence is no refusal."""
         resource = ConfigResource(ResourceType.TOPIC, self.target)
         (answer,) = self._admin.describe_configs([resource], request_timeout=ANSWER_TIMEOUT_S).values()
-        with suppress(EpochfenceError):
+        try:
             entries = wait(f"ask for the settings of {self.target}", answer)
-            return {name: entry.value for name, entry in entries.items() if entry.value is not None}
-        return {}
+        except EpochfenceError:
+            if not answer.done() or any(failed_with(answer, code) for code in NO_ANSWER):
+                raise
+            return {}
+        return {name: entry.value for name, entry in entries.items() if entry.value is not None}
 
     def _fetch_bounds(self, topic: str, count: int) -> dict[int, Bounds]:
         histories = (KafkaHistory(partition, self._admin, self._reader_config) for partition in range(count))

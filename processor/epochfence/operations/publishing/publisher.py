@@ -42,11 +42,12 @@ from epochfence.log.kafka.topic_facts import NO_TOPIC_ID, describe_topics, small
 from epochfence.log.kafka.topic_requirements import TopicNeeds
 from epochfence.log.kafka.topic_setup import provide_outcomes
 from epochfence.log.sealed_records import SealedRecords
-from epochfence.log.topics import PUBLISHED_DECISIONS
+from epochfence.log.topics import PUBLISHED_DECISIONS, topic_name
 from epochfence.logger import Log
 from epochfence.operations.publishing.decision_publisher import DecisionPublisher
 from epochfence.operations.publishing.options import PublisherOptions
 from epochfence.operations.publishing.records import OutcomeRecords
+from epochfence.operations.publishing.state_files import check_state_option
 from epochfence.operations.publishing.status import PublisherStatus, serving
 from epochfence.operations.publishing.store import OutcomeStore
 from epochfence.operations.publishing.target import record_limit, register_schema, require_rights, write_error
@@ -66,22 +67,28 @@ _TRY_AGAIN_S = 2.0
 _POLL_S = 0.1
 
 
-def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]) -> int:
-    """Publish until `stopping` returns True, or without `follow` until all is written. Returns the number of records.
+def publish(
+    settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]
+) -> dict[str, int]:
+    """Publish until `stopping` returns True, or without `follow` until all is written. Returns each topic's count.
 
     Raises UsageError for a wrong setup, LogError if decisions are missing, and ClusterError if the cluster does not
     answer at the start. With `follow` it waits for a cluster that stops answering later.
     """
     if options.is_avro and settings.schema_registry_url is None:
         raise UsageError("--format avro needs the setting schema_registry_url")
+    if options.state is not None:
+        check_state_option(options.state)
+    prefix = settings.topic_prefix
     failed = threading.Event()
 
     def is_over() -> bool:
         return stopping() or failed.is_set()
 
-    def run(work: Callable[[], None], status: PublisherStatus) -> None:
+    def run(publisher: DecisionPublisher | _Publisher, status: PublisherStatus) -> None:
         try:
-            _run_through_outages(work, status, is_over, follow=options.follow)
+            log.info("publishing", topic=topic_name(prefix, status.topic), state=str(publisher.state_path))
+            _run_through_outages(publisher.run, status, is_over, follow=options.follow)
         except BaseException:
             failed.set()
             raise
@@ -100,12 +107,12 @@ def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopp
         # Decisions have their own thread, so they do not wait for the much slower outcomes.
         with ThreadPoolExecutor(1, "decisions") as pool:
             if options.decisions:
-                running = pool.submit(run, of_decisions.run, decisions)
+                running = pool.submit(run, of_decisions, decisions)
             if options.outcomes:
-                run(of_outcomes.run, outcomes)
+                run(of_outcomes, outcomes)
             if options.decisions:
                 running.result()
-    return outcomes.written + decisions.written
+    return {topic_name(prefix, status.topic): status.written for status in statuses}
 
 
 def _run_through_outages(
@@ -200,10 +207,16 @@ class _Publisher:
         source = self._archive.facts.decisions_topic_id
         path = options.state_path(settings.topic_prefix, source)
         target = NO_TOPIC_ID if source == NO_TOPIC_ID else str(described.topic_id)
-        store = OutcomeStore(path, f"{source} {target}", keeps_answers=options.with_answers, schema_id=schema_id)
+        store = OutcomeStore(
+            path,
+            f"{source} {target}",
+            keeps_answers=options.with_answers,
+            schema_id=schema_id,
+            prefix=settings.topic_prefix,
+        )
         self._store = stack.enter_context(store)
         self._partition_count = store.pin_partition_count(target, len(described.partitions))
-        log.info("publishing", topic=self._topic, state=str(path))
+        self.state_path = path
 
     def run(self) -> None:
         """Read from the stored positions, and write."""

@@ -39,7 +39,7 @@ class PublisherStatus(Collector):
     """
 
     def __init__(self, topic: str = OUTCOMES, metric_prefix: str = "epochfence_publisher") -> None:
-        self._topic = topic
+        self.topic = topic
         self._metric_prefix = metric_prefix
         self.written = 0
         self.places: list[tuple[str, int]] = []
@@ -117,7 +117,7 @@ class PublisherStatus(Collector):
     def collect(self) -> Iterable[Metric]:
         """Yield all metrics for one scrape."""
         prefix = self._metric_prefix
-        yield CounterMetricFamily(f"{prefix}_records", f"Acknowledged records of {self._topic}.", self.written)
+        yield CounterMetricFamily(f"{prefix}_records", f"Acknowledged records of {self.topic}.", self.written)
         text = "Age of the newest moment up to which all decisions are known to be published."
         yield GaugeMetricFamily(f"{prefix}_lag_seconds", text, now_s() - self._complete_at_s)
         text = "Offsets of decisions that are not published. Absent if the cluster does not answer."

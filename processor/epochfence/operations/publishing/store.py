@@ -18,7 +18,9 @@ from pydantic import TypeAdapter
 
 from epochfence.audit.stories import with_undos
 from epochfence.errors import StoreError, UsageError
+from epochfence.log.kafka.topic_facts import NO_TOPIC_ID
 from epochfence.logger import Log
+from epochfence.operations.publishing.state_files import warn_of_other_log
 from epochfence.protocol.conventions.relations import is_undo, undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
@@ -30,6 +32,7 @@ _APPLICATION_ID = 0x45465042
 _STORY = TypeAdapter(Story)
 _TABLES = {
     "purpose": "text TEXT",
+    "topic_prefix": "text TEXT",
     "positions": "number INTEGER PRIMARY KEY, next_offset INTEGER",
     "stories": "call_id BLOB PRIMARY KEY, story BLOB, answer BLOB",
     "earlier_stories": "call_id BLOB, seq INTEGER, story BLOB, answer BLOB, PRIMARY KEY (call_id, seq)",
@@ -44,6 +47,10 @@ class _Purpose(NamedTuple):
     schema_id: str
     keeps_answers: str
 
+    @property
+    def decisions_topic_id(self) -> str:
+        return self.topics.partition(" ")[0]
+
     @classmethod
     def parse(cls, text: str) -> "_Purpose | None":
         # Release 0.3.0 added the list of a story's fields. The fields that have come since have defaults.
@@ -56,12 +63,15 @@ class _Purpose(NamedTuple):
 class OutcomeStore:
     """A SQLite file that one process has at a time. A context manager.
 
-    `purpose` names the topics. If the file was made for other topics, it begins again. If it was made for another
-    `schema_id`, all of its calls are due again. Raises UsageError if the file is in use or is another file, and
-    StoreError if it cannot be read or written.
+    `purpose` has the ids of the topics. If the file was made for other ids or another `prefix`, it begins again. If it
+    was made for another `schema_id`, all of its calls are due again. Raises UsageError if the file is in use or is
+    another file, and StoreError if it cannot be read or written.
     """
 
-    def __init__(self, path: Path, purpose: str, *, keeps_answers: bool, schema_id: int | None = None) -> None:
+    def __init__(
+        self, path: Path, purpose: str, *, keeps_answers: bool, schema_id: int | None = None, prefix: str = ""
+    ) -> None:
+        self._prefix = prefix
         self._path = path
         self._keeps_answers = keeps_answers
         try:
@@ -98,8 +108,13 @@ class OutcomeStore:
             run.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
             for name, columns in _TABLES.items():
                 run.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
+            run.execute("CREATE TABLE IF NOT EXISTS partition_counts (topic_id TEXT PRIMARY KEY, count INTEGER)")
             row = run.execute("SELECT text FROM purpose").fetchone()
             earlier = None if row is None else _Purpose.parse(row[0])
+            if earlier is not None and self._is_of_other_log(earlier, purpose):
+                warn_of_other_log(self._path)
+                run.execute("DELETE FROM partition_counts WHERE topic_id = ?", (NO_TOPIC_ID,))
+                earlier = None
             if earlier is None or earlier._replace(schema_id=purpose.schema_id) != purpose:
                 for name in _TABLES:
                     run.execute(f"DELETE FROM {name}")
@@ -109,11 +124,16 @@ class OutcomeStore:
                 run.executemany("REPLACE INTO due VALUES (?)", ((c.encode(),) for c in call_ids if not is_undo(c)))
             run.execute("DELETE FROM purpose")
             run.execute("INSERT INTO purpose VALUES (?)", (" ".join(purpose),))
+            run.execute("REPLACE INTO topic_prefix (rowid, text) VALUES (1, ?)", (self._prefix,))
+
+    def _is_of_other_log(self, earlier: _Purpose, purpose: _Purpose) -> bool:
+        """A file of release 0.6.0 or earlier has no prefix, so only its topic id counts."""
+        row = self._database.execute("SELECT text FROM topic_prefix").fetchone()
+        return row not in (None, (self._prefix,)) or earlier.decisions_topic_id != purpose.decisions_topic_id
 
     def pin_partition_count(self, topic_id: str, present_count: int) -> int:
         """The count that `outcomes` had at its first use. With another, a call's records would lose their order."""
         with self._transaction() as run:
-            run.execute("CREATE TABLE IF NOT EXISTS partition_counts (topic_id TEXT PRIMARY KEY, count INTEGER)")
             run.execute("INSERT OR IGNORE INTO partition_counts VALUES (?, ?)", (topic_id, present_count))
             (count,) = run.execute("SELECT count FROM partition_counts WHERE topic_id = ?", (topic_id,)).fetchone()
         return int(count)
