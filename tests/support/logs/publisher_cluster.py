@@ -95,10 +95,10 @@ class PublisherCluster:
         for module in (publisher, decision_publisher, gapless_writer, topic_facts, admin_requests):
             monkeypatch.setattr(module, "time", clock)
         for module in (publisher, decision_publisher):
-            monkeypatch.setattr(module, "open_admin", partial(_Admin, self))
+            monkeypatch.setattr(module, "open_admin", partial(Admin, self))
         for module in (publisher, decision_publisher, status):
-            monkeypatch.setattr(module, "close_admin", _Admin.close)
-        monkeypatch.setattr(status, "lasting_admin", partial(_Admin, self))
+            monkeypatch.setattr(module, "close_admin", Admin.close)
+        monkeypatch.setattr(status, "lasting_admin", partial(Admin, self))
         monkeypatch.setattr(status, "now_s", clock.monotonic)
         monkeypatch.setattr(admin_requests, "_absent", {})
         monkeypatch.setattr(reader, "LastingConsumer", partial(_Consumer, self))
@@ -258,7 +258,7 @@ class _Registry(_Client):
         return self._cluster.schema_id
 
 
-class _Admin(_Client):
+class Admin(_Client):
     def describe_topics(self, topics, **_):
         return {name: _answer(self._describe, name) for name in topics.topic_names}
 
@@ -341,7 +341,7 @@ class _Producer(_Client):
 
     def __init__(self, cluster, config):
         super().__init__(cluster)
-        self._config = config
+        self.config = config
         self._queue = []
         self._due_s = 0.0
 
@@ -351,7 +351,7 @@ class _Producer(_Client):
     def produce(self, topic, value, key, partition, on_delivery=None, headers=()):
         self._cluster.request("produce", topic)
         record = Record(key, value, [(name, text.encode()) for name, text in headers])
-        self._queue.append((topic, partition, record, on_delivery or self._config["on_delivery"]))
+        self._queue.append((topic, partition, record, on_delivery or self.config["on_delivery"]))
         self._due_s = self._cluster.now_s + self._cluster.latency_s
 
     def poll(self, timeout_s):
@@ -367,7 +367,7 @@ class _Producer(_Client):
         self._cluster.batches.append(len(queue))
         has_failed = False
         for topic, partition, record, report in queue:
-            if has_failed and self._config.get("enable.gapless.guarantee"):
+            if has_failed and self.config.get("enable.gapless.guarantee"):
                 report(KafkaError(KafkaError._PURGE_QUEUE), None)
                 continue
             try:
@@ -376,7 +376,7 @@ class _Producer(_Client):
                 has_failed = True
                 report(error.args[0], None)
             else:
-                if not self._config.get("delivery.report.only.error"):
+                if not self.config.get("delivery.report.only.error"):
                     report(None, None)
 
     flush = poll

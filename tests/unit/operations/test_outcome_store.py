@@ -1,15 +1,22 @@
 """The publisher's file and its records. No cluster."""
 
+import io
 import json
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 
+import fastavro
 import pytest
 
-from epochfence.errors import UsageError
+from epochfence.errors import StoreError, UsageError
 from epochfence.operations.publishing.records import OutcomeRecords
 from epochfence.operations.publishing.store import OutcomeStore
+from epochfence.protocol.conventions.closings import KEPT_EXECUTION_ID
+from epochfence.protocol.conventions.relations import undo_id
+from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State, Story
+from epochfence.wire.data_files import outcome_schema_text
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 
 
@@ -70,11 +77,13 @@ def test_a_record_fits_its_topic_whatever_the_sender_wrote():
         ("[" * 50 + "]" * 50, True),
         ("[" * 51 + "]" * 51, False),
         ('{"a":' * 51 + "1" + "}" * 51, False),
-        ('{"ids":[9223372036854775808]}', False),
+        ('{"ids":[1,9223372036854775808]}', False),
         ("-" + "9" * 1_200, False),
-        ('[{"' + "k" * 60_000 + '":1}]', False),
+        ('[{"' + "k" * 10_001 + '":1,"a":1}]', False),
+        ('[{"' + "k" * 10_000 + '":1}]', True),
+        ('{"a":' * 50 + "1" + "}" * 50, True),
     ],
-    ids=["usual", "50 levels", "51 levels", "51 objects", "65 bits", "long number", "long name"],
+    ids=["usual", "50 levels", "51 levels", "51 objects", "65 bits", "long number", "long name", "name", "50 objects"],
 )
 def test_an_answer_that_other_parsers_refuse_or_change_is_published_as_text(text, stays_a_value):
     record = json.loads(OutcomeRecords(1_000_000).value(Story("7", state=State.DONE, answer=text.encode())))
@@ -100,3 +109,127 @@ def test_the_file_of_release_0_5_0_gains_its_table_and_goes_on(tmp_path):
         database.execute("DROP TABLE earlier_stories")
     with OutcomeStore(tmp_path / "state", "topics", keeps_answers=False) as store:
         assert (store.positions(), due(store)) == ({0: 2}, {"7": State.DONE})
+
+
+def test_a_file_in_use_is_refused_also_between_transactions(tmp_path):
+    for _ in ("a new file", "an existing file"):
+        with OutcomeStore(tmp_path / "new/state", "topics", keeps_answers=False) as store:
+            with pytest.raises(UsageError, match="another `epochfence publish` uses"):
+                OutcomeStore(tmp_path / "new/state", "topics", keeps_answers=False)
+            store.take([], {0: 1})
+
+
+def test_a_refused_database_is_not_left_locked(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "orders", timeout=0)) as database:
+        database.execute("CREATE TABLE orders (text)")
+        with pytest.raises(UsageError) as raised:  # its traceback keeps an unclosed file alive
+            OutcomeStore(tmp_path / "orders", "topics", keeps_answers=False)
+        database.execute("DROP TABLE orders")
+    raised.match("--state")
+
+
+def test_a_file_that_sqlite_cannot_open_or_read_is_explained(tmp_path):
+    with pytest.raises(UsageError, match="cannot open"):
+        OutcomeStore(tmp_path, "topics", keeps_answers=False)
+    path = tmp_path / "state"
+    with OutcomeStore(path, "topics", keeps_answers=False):
+        pass
+    path.write_bytes(path.read_bytes()[:5_000])
+    with pytest.raises(StoreError, match="If it is damaged, delete it"):
+        OutcomeStore(path, "topics", keeps_answers=False)
+
+
+def test_a_file_with_an_unknown_purpose_forgets_everything(tmp_path):
+    with OutcomeStore(tmp_path / "state", "topics", keeps_answers=False) as store:
+        store.take(decided(call(), result(1)) + later(call()), {0: 3})
+    with closing(sqlite3.connect(tmp_path / "state")) as database, database:
+        database.execute("UPDATE purpose SET text = 'topics'")
+    with OutcomeStore(tmp_path / "state", "topics", keeps_answers=False) as store:
+        assert (store.positions(), store.due(9)) == ({}, {})
+        store.take(decided(call(), result(1, Outcome.FAILURE)), {})
+        assert due(store) == {"7": State.FAILED}
+
+
+def later(*events, by=10):
+    """The decisions of a call that uses an expired id again."""
+    return [(replace(one, seq=one.seq + by, incarnation=by), event) for one, event in decided(*events)]
+
+
+@pytest.mark.parametrize(
+    ("endings", "shown"),
+    [
+        ("done doubt failed", 0),
+        ("doubt done", 1),
+        ("kept doubt", 0),
+        ("doubt failed", 0),
+        ("done done failed", 1),
+        ("failed failed", 1),
+        ("failed running", 0),
+    ],
+)
+def test_a_reused_id_shows_an_effect_before_a_doubt_before_the_newest_call(tmp_path, endings, shown):
+    events = {"done": [result(1)], "doubt": [timeout(1)], "failed": [result(1, Outcome.FAILURE)], "running": []}
+    events["kept"] = [timeout(1), compensation(2, execution_id=KEPT_EXECUTION_ID)]
+    calls = [later(call(), *events[ending], by=10 * number) for number, ending in enumerate(endings.split())]
+    with OutcomeStore(tmp_path / "state", "topics", keeps_answers=True) as store:
+        store.take([one for decisions in calls for one in decisions], {})
+        story = store.due(1)["7"]
+    assert (story.incarnation, story.answer) == (10 * shown, b"seat 12 held" if "done" in endings else None)
+
+
+@pytest.mark.parametrize("keeps_answers", [False, True])
+def test_the_call_with_the_oldest_change_is_due_first(tmp_path, keeps_answers):
+    other = {"call_id": "8", "incarnation": 2}
+    events = call(), timeout(1), call(call_id="8"), result(1, **other), compensation(2), result(1, **other)
+    with OutcomeStore(tmp_path / "state", "topics", keeps_answers=keeps_answers) as store:
+        for one in decided(*events):
+            store.take([one], {})
+        assert list(store.due(9)) == ["8", "7"]
+
+
+def test_a_call_that_runs_or_is_unknown_is_not_due(tmp_path):
+    with OutcomeStore(tmp_path / "state", "topics", keeps_answers=False) as store:
+        store.take(decided(call(), result(1, call_id="unknown")), {0: 2})
+        assert store.due(9) == {}
+    assert b"unknown" not in (tmp_path / "state").read_bytes()
+
+
+def test_an_error_in_a_batch_leaves_neither_calls_nor_positions(tmp_path):
+    def failing():
+        yield from decided(call(), result(1)) + later(call())
+        raise KeyboardInterrupt
+
+    with OutcomeStore(tmp_path / "state", "topics", keeps_answers=False) as store:
+        with pytest.raises(KeyboardInterrupt):
+            store.take(failing(), {0: 3})
+        assert (store.positions(), store.due(9)) == ({}, {})
+
+
+@pytest.mark.parametrize("schema_id", [None, 0, 258])
+@pytest.mark.parametrize("fits", [True, False])
+def test_an_answer_is_left_out_if_the_record_is_one_byte_too_large(schema_id, fits):
+    story = Story("7", state=State.DONE, answer='{"seat":"ü"}'.encode())
+    size = len(OutcomeRecords(1_000_000, schema_id).value(story))
+    value = OutcomeRecords(size if fits else size - 1, schema_id).value(story)
+    if schema_id is None:
+        record, answer = json.loads(value), {"seat": "ü"}
+    else:
+        assert value[:5] == schema_id.to_bytes(5, "big")
+        record = fastavro.schemaless_reader(io.BytesIO(value[5:]), json.loads(outcome_schema_text()))
+        answer = '{"seat":"ü"}'
+    assert (record["answer"], record["answer_left_out"]) == (answer if fits else None, not fits)
+
+
+@pytest.mark.parametrize("length", [4_000, 4_001])
+def test_texts_but_not_answers_are_cut_at_4000_characters(length):
+    story = Story("7", tool="x" * length, state=State.DONE, answer=b"x" * length)
+    record = json.loads(OutcomeRecords(1_000_000).value(story))
+    assert (len(record["tool"]), len(record["answer"])) == (4_000, length)
+
+
+@pytest.mark.parametrize(("has_labels", "expected"), [(True, ["7" * 254]), (False, [])])
+def test_an_undo_with_a_hashed_id_names_its_call_only_in_its_labels(tmp_path, has_labels, expected):
+    ((decision, event),) = decided(call(call_id=undo_id("7" * 254), labels={"undoes": "7" * 254}))
+    with OutcomeStore(tmp_path / "state", "topics", keeps_answers=False) as store:
+        store.take([(decision, event if has_labels else None)], {})
+        assert list(store.due(9)) == expected

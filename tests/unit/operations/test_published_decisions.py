@@ -129,3 +129,42 @@ def test_the_topic_is_printed_only_on_request():
     assert others == lines()
     assert "published-decisions --partitions 6" in command
     assert "cleanup.policy=delete" in command
+
+
+@pytest.mark.parametrize("schema_id", [None, 0])
+def test_a_record_is_truncated_if_key_and_value_are_one_byte_too_large(schema_id):
+    def encode(max_bytes):
+        return DecisionRecords(max_bytes, schema_id, with_bodies=True).encode(DECISION, 2, 99)
+
+    key, value = encode(1_000_000)
+    assert value.startswith(b"{" if schema_id is None else bytes(5))
+    assert encode(len(key + value)) == (key, value)
+    assert b"secret payload" not in encode(len(key + value) - 1)[1]
+
+
+def test_a_truncated_record_has_no_body_and_texts_of_1000_characters():
+    decision = replace(DECISION, call_id="c" * 1_000, tool="t" * 1_001, payload=b"p" * 9_000)
+    key, fields = published(decision, 9_000, with_bodies=True)
+    assert (len(key), len(fields["tool"]), fields["evidence"], fields["body_encoding"]) == (1_000, 1_000, None, None)
+
+
+@pytest.mark.parametrize(("payload", "expected"), [(None, (None, None)), (b"", ("", "UTF8"))])
+def test_an_empty_body_differs_from_none(payload, expected):
+    _, fields = published(replace(DECISION, dispatch=None, payload=payload), with_bodies=True)
+    assert (fields["payload"], fields["body_encoding"]) == expected
+    assert {value for name, value in fields.items() if name.startswith("dispatch_")} == {None}
+
+
+def test_no_number_is_taken_from_another_field():
+    names = ("incarnation", "call_seq", "epoch", "decided_at_ms", "live_epoch", "committed_epoch", "commit_seq")
+    numbers = {name: number for number, name in enumerate((*names, "rules_version"), 101)}
+    _, fields = published(replace(DECISION, **numbers), with_bodies=False)
+    assert fields.items() >= numbers.items()
+
+
+def test_each_step_of_a_call_has_its_own_symbols():
+    names = ("verdict", "reason", "event", "outcome", "cause", "status", "committed_by", "committed_outcome")
+    events = builders.call(), builders.timeout(1), builders.compensation(2), builders.result(1)
+    for decision in builders.Log(*events).decisions:
+        _, fields = published(decision, with_bodies=False)
+        assert [fields[name] for name in names] == [to_json(decision)[name] for name in names]
