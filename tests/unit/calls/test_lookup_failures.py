@@ -150,3 +150,12 @@ async def test_a_hanging_lookup_does_not_hold_the_caller_beyond_max_timeout(flee
     await asyncio.sleep(1)
     assert fleet.lookup.times == about([0, 12, 12.1])
     assert type(await replica.book("a")) is KeptAnswer
+
+
+@scenario
+async def test_a_last_lookup_that_asks_for_an_operator_is_not_retried(fleet):
+    await fleet.crash_in_call("a", in_doubt="finish")
+    fleet.lookup.replies = [Reply(error=lambda: PersonNeeded("two bookings match"))] * 7
+    await fleet.replica(in_doubt="finish", lookup=True)
+    await asyncio.sleep(120)
+    assert (fleet.states, fleet.seats) == ({"a": "needs a person"}, ["a"])

@@ -12,6 +12,7 @@ from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 from tests.support.logs.scripted_calls import (
     FAILS,
+    HANGS,
     Reply,
     about,
     now,
@@ -109,7 +110,7 @@ async def test_a_rollback_outlives_its_caller_and_leaves_no_task(fleet):
     assert len(asyncio.all_tasks()) == tasks
 
 
-@pytest.mark.parametrize(("starts_at", "takes", "undone"), [(6.9, 0, 1), (6.9, 5, 1), (10.1, 0, 0)])
+@pytest.mark.parametrize(("starts_at", "takes", "undone"), [(9.9, 0, 1), (9.9, 5, 1), (10.1, 0, 0)])
 @scenario
 async def test_a_replica_without_the_tool_gives_the_others_ten_seconds_to_begin(fleet, starts_at, takes, undone):
     first = await fleet.replica()
@@ -119,7 +120,7 @@ async def test_a_replica_without_the_tool_gives_the_others_ten_seconds_to_begin(
     rollback = asyncio.create_task((await fleet.replica(name="other")).calls.rollback("trip"))
     await asyncio.sleep(starts_at)
     assert rollback.done() is not bool(undone)
-    await fleet.replica()  # it leaves the first 3 s to others
+    await fleet.replica()
     assert len((await rollback).undone) == undone
 
 
@@ -170,3 +171,32 @@ async def test_a_shared_call_goes_with_its_last_holder_although_that_replica_die
     assert fleet.seats == []
     await other.book("shared", identity=Key("shared"))
     assert fleet.seats == ["shared"]
+
+
+@scenario(max_body_bytes=600)
+async def test_a_plan_that_is_larger_than_an_entry_outlasts_its_replica_and_the_retention(fleet):
+    replica = await fleet.replica()
+    seats = [letter * 100 for letter in "abcdefgh"]
+    for seat in seats:
+        await replica.book(seat)
+    fleet.undo.replies = [HANGS]
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(replica.calls.rollback("trip"), 1)
+    await replica.crash()
+    await asyncio.sleep(2 * 86_400)
+    await fleet.replica()
+    await asyncio.sleep(60)
+    assert fleet.released == seats[::-1]
+
+
+@pytest.mark.parametrize("in_doubt", ["undo", "finish"])
+@scenario
+async def test_no_attempt_begins_while_a_rollback_stalls_before_it_cancels_the_call(fleet, in_doubt):
+    await fleet.crash_in_call("a", in_doubt=in_doubt, idempotent=True)
+    replica, other = [await fleet.replica(in_doubt=in_doubt, idempotent=True) for _ in range(2)]
+    other.delay(to_ledger("inner/a", "close"), 5, is_written=True)
+    rollback = asyncio.create_task(other.calls.rollback("trip"))
+    await asyncio.sleep(1)
+    await replica.book("a")
+    await rollback
+    assert (len(fleet.tool.times), fleet.seats) == (1, [])

@@ -1,11 +1,12 @@
-"""The limits in the pure rules, each at its last value and at the first one beyond it."""
+"""The limits of rules and options, each at its last value and at the first one beyond it."""
 
+import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from epochfence.calls import Tool
+from epochfence.calls import Key, Tool
 from epochfence.calls.call_log import Numbered
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.lease import lease_ms
@@ -20,7 +21,11 @@ from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.protocol.conventions.relations import CONVERSATION
 from epochfence.protocol.conventions.tries import Ending, Tries
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES
-from tests.support.logs.scripted_calls import scenario
+from tests.support.logs.scripted_calls import (
+    play,
+    scenario,
+    to_ledger,
+)
 
 HOUR_MS = 3_600_000
 MONTH_MS = 30 * 24 * HOUR_MS
@@ -166,3 +171,25 @@ async def test_the_number_of_labels(fleet, in_doubt, names):
     with pytest.raises(UsageError, match="labels"):
         await replica.book("b", labels=dict.fromkeys(names + "9", "v"))
     assert fleet.seats == ["a"]
+
+
+@pytest.mark.parametrize(("retention_ms", "warnings"), [(168 * HOUR_MS, 0), (168 * HOUR_MS - 1, 1)])
+def test_keys_that_last_less_than_a_week_get_one_warning(retention_ms, warnings):
+    async def count_warnings(fleet):
+        replica = await fleet.replica()
+        for seat in "ab":
+            await replica.book(seat, identity=Key(seat))
+        return fleet.count_lines("the log forgets a key")
+
+    assert play(count_warnings, retention_ms=retention_ms) == warnings
+
+
+@pytest.mark.parametrize(("seconds", "requests"), [(9.9, 1), (10.1, 2)])
+@scenario(rules_version=2)
+async def test_a_processor_without_ledgers_is_asked_again_after_ten_seconds(fleet, seconds, requests):
+    replica = await fleet.replica()
+    entries = replica.delay(to_ledger("conversation/"), 0)
+    await replica.book("a")
+    await asyncio.sleep(seconds)
+    await replica.book("b")
+    assert entries.seen == requests

@@ -169,3 +169,15 @@ async def test_a_ticket_that_cannot_be_returned_delays_the_next_replica_by_secon
     await third.book("c", resources=["row"])
     assert isinstance(await caller, Committed)
     assert (fleet.seats, fleet.tool.times) == (["a", "b", "c"], about([0, 5, 6]))
+
+
+@scenario
+async def test_a_history_learns_of_a_lost_call_only_after_its_transaction_has_ended(fleet):
+    replica = await fleet.replica(wait_timeout_ms=2_000)
+    transaction = replica.calls.transaction("trip", 60_000)
+    await transaction.begin("trip", None)
+    await replica.book("a", outer=transaction.outer)
+    first = await replica.calls.unseen("trip", None, lambda entry: entry["call"] == "a")
+    await transaction.end(None)
+    second = await replica.calls.unseen("trip", first.bookmark, lambda entry: entry["call"] == "a")
+    assert (len(first.lost), len(second.lost)) == (0, 1)
