@@ -96,10 +96,10 @@ class Bodies:
         """The bytes that the log gets for a body: its canonical JSON, or a stand-in for a file that holds it.
 
         A body goes into a file if it is too large, or has no canonical JSON, for instance with half a surrogate pair.
-        With `share=6` it may take only a sixth of the log's limit.
+        So does one that would be read as a stand-in. With `share=6` it may take only a sixth of the log's limit.
         """
         text = as_canonical(body)
-        if text is not None and len(text) * share <= self._max_bytes:
+        if text is not None and len(text) * share <= self._max_bytes and _WHOLE not in body:
             return text
         return await in_thread(self._store_in_file, body)
 
@@ -107,8 +107,12 @@ class Bodies:
         """Write a body into a file. Returns its stand-in for the log: its small parts and the file's digest."""
         whole = json.dumps(body).encode()
         digest = hashlib.sha256(whole).hexdigest()
+        file = self._folder / digest
         with self._lock:
-            (self._folder / digest).write_bytes(whole)
+            if file.exists() and file.stat().st_size == len(whole):
+                file.touch()  # other calls may need it, and a write that fails would truncate it
+            else:
+                file.write_bytes(whole)
         small = _small_parts(body)
         if "content" in body and "content" not in small:
             words = "The result does not fit into the log. It lies on the machine that made the call."
@@ -119,7 +123,7 @@ class Bodies:
         """The body for these bytes of the log, from its file if it has one. Without that file, only its small parts."""
         body = json.loads(text or b"{}")
         digest = body.pop(_WHOLE, None)
-        if digest is not None and (self._folder / digest).exists():
+        if _is_digest(digest) and (self._folder / digest).exists():
             body = json.loads((self._folder / digest).read_bytes())
         return body if isinstance(body, dict) else {}
 
