@@ -124,7 +124,10 @@ class Undoer:
         if values.get("by") != self._daemon and now_ms < head_start_until_ms:
             return False
         self._require_same_data(server, values)
+        is_overdue = not call.is_escalated and now_ms >= (call.given_up_ms or now_ms) + _TELL_AFTER_MS
         if earlier is not None and asyncio.get_running_loop().time() < earlier.until_s:
+            if is_overdue:  # the probe below may pass, because some servers list their tools without a token
+                raise NotCompensated(earlier.why)
             return False
         try:
             if not self._needs_no_undo(effect, values):
@@ -134,7 +137,7 @@ class Undoer:
                         await session.ask("tools/list", {})
         except (NoClientError, SignInNeededError) as error:
             self._note_waiting(effect, error)
-            if not call.is_escalated and now_ms >= (call.given_up_ms or now_ms) + _TELL_AFTER_MS:
+            if is_overdue:
                 raise NotCompensated(str(error)) from None
             return False
         except (EpochfenceError, ServerGoneError, TimeoutError):
