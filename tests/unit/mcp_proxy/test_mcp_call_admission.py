@@ -1,0 +1,124 @@
+"""Which calls the fence takes, passes through or refuses before their tool starts."""
+
+import asyncio
+import json
+
+import pytest
+
+from epochfence.calls.finishing.deliveries import Deliveries
+from epochfence.errors import ClusterError
+from epochfence.mcp_proxy.fence import (
+    unconfigured_tools,
+)
+from epochfence.protocol.vocabulary import Status
+from tests.support.mcp_peers.fenced_store import DELETE, LOST
+from tests.support.mcp_peers.in_virtual_time import text
+from tests.support.mcp_peers.journal_server import NO_CONFIG
+from tests.support.mcp_peers.proxy_harness import (
+    FINISH,
+    LATE_WRITE,
+    REFUSED,
+    WRITE,
+    answers,
+    raises,
+    with_proxy,
+    writes_and_answers,
+)
+
+
+@pytest.mark.parametrize(
+    ("params", "why"), [({}, "it needs $.arguments.key"), ({"arguments": WRITE, "task": {}}, "cannot run as a task")]
+)
+@with_proxy
+async def test_a_request_that_cannot_be_fenced_is_refused_in_the_clients_protocol(proxy, params, why):
+    client = await proxy.start(DELETE + 'key = "$.arguments.key"')
+    meta = {"io.modelcontextprotocol/protocolVersion": "2026-07-28"}
+    result = (await client.ask("tools/call", name="put", _meta=meta, **params))["result"]
+    assert why in result["content"][0]["text"]
+    assert (result["resultType"], result["isError"], proxy.requests) == ("complete", True, [])
+
+
+@pytest.mark.parametrize(
+    ("name", "fenced_calls"), [("x" * 200, 1), ("x" * 201, 0), ("a\nb", 0)], ids=["200", "201", "newline"]
+)
+@with_proxy
+async def test_an_unlisted_tool_is_fenced_if_the_log_can_hold_its_name(proxy, name, fenced_calls):
+    proxy.tools["tools_list"] = answers(REFUSED)
+    assert await (await proxy.start(NO_CONFIG)).call(name) == "done"
+    assert len(proxy.cluster.records()) == fenced_calls
+
+
+def test_the_newest_10_000_tool_names_are_stored(tmp_path):
+    file, names = tmp_path / "names", list(map(str, range(10_000)))
+    for stored, kept in [(json.dumps(names), names[1:]), ("[", []), ("7", [])]:
+        file.write_text(stored)
+        unconfigured_tools.store_name(file, "new")
+        assert unconfigured_tools.stored_names(file) == [*kept, "new"]
+
+
+@with_proxy
+async def test_a_tool_whose_table_is_removed_is_no_longer_undone(proxy):
+    client = await proxy.start(DELETE)
+    proxy.fence.take(proxy.config(NO_CONFIG))
+    proxy.tools["put"] = writes_and_answers(LOST)
+    await client.begin("put", **WRITE)
+    await asyncio.sleep(60)
+    assert (proxy.store, proxy.open_calls) == ({"k": "v"}, [Status.ESCALATED])
+
+
+@pytest.mark.parametrize("tables", [DELETE + 'resource = "r"', FINISH + 'resource = "r"'], ids=["undo", "finish"])
+@with_proxy
+async def test_a_call_that_waits_for_a_resource_holds_up_no_read_and_can_be_cancelled(proxy, tables):
+    client = await proxy.start(tables)
+    await client.begin("put", **WRITE, after_s=4)
+    await asyncio.sleep(1)
+    number = await client.begin("put", key="k", value="cancelled")
+    assert await client.call("get", key="k") == "not found"
+    await asyncio.sleep(1)
+    await client.cancel(number)
+    assert not proxy.fence.is_idle
+    await asyncio.sleep(10)
+    assert (proxy.store, len(proxy.cluster.records()), proxy.fence.is_idle) == ({"k": "v"}, 1, True)
+
+
+@with_proxy
+async def test_neither_a_running_call_nor_its_retry_holds_up_a_read(proxy):
+    client = await proxy.start(FINISH)
+    for _ in range(2):
+        await client.begin("put", **LATE_WRITE)
+        assert await asyncio.wait_for(client.call("get", key="k"), 1) == "not found"
+        await asyncio.sleep(2)
+
+
+@with_proxy
+async def test_writes_keep_their_order_if_the_log_opens_the_second_first(proxy):
+    record, delays = Deliveries.record_request, [0, 2]
+
+    async def delayed(*arguments):
+        await asyncio.sleep(delays.pop())
+        await record(*arguments)
+
+    client = await proxy.start(FINISH)
+    proxy.patch(Deliveries, "record_request", delayed)
+    await asyncio.gather(*(client.call("put", key=key, value="v") for key in "ab"))
+    assert list(proxy.store) == ["a", "b"]
+
+
+@with_proxy
+async def test_a_call_behind_a_failing_undo_is_told_that_call_and_never_runs(proxy):
+    proxy.tools["delete"] = answers(text("busy", isError=True))
+    client = await proxy.start(DELETE)
+    await client.call("put", **LATE_WRITE)
+    await asyncio.sleep(5)
+    assert f"{proxy.first_call_id} is being undone" in await client.call("put", **WRITE)
+    proxy.tools.clear()
+    await asyncio.sleep(60)
+    assert (proxy.store, len(proxy.cluster.records())) == ({}, 1)
+
+
+@with_proxy
+async def test_a_daemon_is_not_idle_while_a_call_waits_for_the_log(proxy):
+    proxy.cluster.connect = raises(ClusterError("down"))
+    proxy.launch(DELETE)
+    await proxy.client().begin("put", **WRITE)
+    assert not proxy.fence.is_idle

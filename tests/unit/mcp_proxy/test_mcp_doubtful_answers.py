@@ -1,0 +1,125 @@
+"""Answers that prove little: a control lookup that fails, a slow pattern, and texts at their length limits."""
+
+import re
+
+import pytest
+
+from epochfence.mcp_proxy.client_environment import MASK
+from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
+from epochfence.mcp_proxy.fence import model_messages
+from epochfence.mcp_proxy.fence.lookups import Lookup, compared_evidence, declared_evidence
+from epochfence.mcp_proxy.fence.secret_masking import Secrets
+from epochfence.mcp_proxy.fence.server_errors import error_of, had_no_effect
+from epochfence.mcp_proxy.fence.server_timeouts import reports_timeout
+from epochfence.mcp_proxy.fence.server_wording import control_arguments
+from epochfence.mcp_proxy.fence.undo_plan import failure_of_undo
+from epochfence.mcp_proxy.transport.messages import ServerAnswer
+from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST
+from tests.support.mcp_peers.in_virtual_time import text
+from tests.support.mcp_peers.proxy_harness import with_proxy, writes_and_answers
+
+
+def lookup(words, key="A1"):
+    """A leading "!" makes the answer an error."""
+    return Lookup({"key": key}, ServerAnswer(text(words.removeprefix("!"), isError=words.startswith("!")), b""))
+
+
+@pytest.mark.parametrize("control", [None, lookup("!busy", "B2")], ids=["none", "failed"])
+@pytest.mark.parametrize(
+    ("words", "matches_config", "evidence"),
+    [
+        ("A1 not found", False, "ABSENT"),
+        ("Paket fehlt", True, "ABSENT"),
+        ("!busy", False, "UNKNOWN"),
+        ('{"items": []}', False, "UNKNOWN"),
+        ("Parcel is missing", False, "UNKNOWN"),
+        ("Parcel is late", False, "PRESENT"),
+    ],
+)
+def test_without_a_control_only_a_bare_or_declared_notice_proves_absence(control, words, matches_config, evidence):
+    assert compared_evidence(lookup(words), control, matches_config=matches_config).name == evidence
+
+
+@pytest.mark.parametrize(
+    ("key", "words", "control", "evidence"),
+    [
+        ("A1", '["A1"]', '["A1"]', "PRESENT"),
+        ("A1", '["A12"]', '["A12"]', "UNKNOWN"),
+        (7, '{"page": 7}', '{"page": 7}', "UNKNOWN"),
+        ("file", "file not found", "file not found", "ABSENT"),
+        ("A1", "!not found", "not found", "UNKNOWN"),
+        ("A1", "!busy", "not found", "UNKNOWN"),
+        ("A1", '{"count": 1}', '{"count": 0}', "PRESENT"),
+        ("A1", '{"request": 1}', '{"request": 2}', "UNKNOWN"),
+        ("A1", '{"count": 0}', "not found", "UNKNOWN"),
+        ("A1", '{"id": "A1", "tags": []}', "not found", "PRESENT"),
+    ],
+)
+def test_an_effect_is_present_only_if_the_answer_shows_a_record(key, words, control, evidence):
+    assert compared_evidence(lookup(words, key), lookup(control, "B2"), matches_config=False).name == evidence
+
+
+@pytest.mark.parametrize(
+    ("answer", "evidence"),
+    [
+        (text("it is gone", isError=True), "ABSENT"),
+        (text("busy", isError=True), "UNKNOWN"),
+        (text("gone", resultType="input_required"), "UNKNOWN"),
+    ],
+)
+def test_a_declared_notice_counts_in_an_error_but_not_in_a_question(answer, evidence):
+    assert declared_evidence("gone", Lookup({}, ServerAnswer(answer, b""))).name == evidence
+
+
+def test_a_pattern_that_times_out_leaves_the_doubt(monkeypatch):
+    def times_out(pattern, words, *, whole=False, if_slow=False):
+        return pattern is not None and if_slow
+
+    for function in (declared_evidence, had_no_effect, failure_of_undo):
+        monkeypatch.setattr(f"{function.__module__}.matches", times_out)
+    tool = ToolConfig(undo="delete", doubtful="slow", undo_failed="slow", absent="slow")
+    assert {declared_evidence("slow", lookup(words)).name for words in ("words", "!words")} == {"UNKNOWN"}
+    assert not had_no_effect(lookup("!words").answer, tool)
+    assert failure_of_undo(tool, lookup("words").answer) == "words"
+
+
+def test_a_question_of_the_server_is_no_effect():
+    assert had_no_effect(ServerAnswer(text("", resultType="input_required"), b""), ToolConfig())
+
+
+@pytest.mark.parametrize(("name", "form"), [("a.txt", r"a\w+\.txt"), ("0a-0123456789ab", r"0a-\d{12}")])
+def test_a_made_up_name_keeps_its_form(name, form):
+    made_up = control_arguments({"folder": "f", "id": name}, ["id"])
+    assert re.fullmatch(form, made_up.pop("id"))
+    assert made_up == {"folder": "f"}
+
+
+@with_proxy
+async def test_a_lookup_by_a_switch_has_no_control(proxy):
+    proxy.tools["put"] = writes_and_answers(LOST)
+    client = await proxy.start(DELETE + LOOKUP)
+    assert (await client.call("put", key=True, value="v"), proxy.requests) == ("v", ["put", "get"])
+
+
+@pytest.mark.parametrize(("edge", "is_timeout"), [(2_000, True), (2_001, False)])
+def test_a_timeout_counts_within_2_000_characters_of_either_end(edge, is_timeout):
+    for error in ("timed out".rjust(edge).ljust(4_001), "timed out".ljust(edge).rjust(4_001)):
+        assert had_no_effect(lookup(f"!{error}").answer, ToolConfig()) != is_timeout
+
+
+@pytest.mark.parametrize(("quotations", "is_timeout"), [(100, False), (101, True)])
+def test_up_to_100_quoted_arguments_are_not_taken_for_a_timeout(quotations, is_timeout):
+    titles = [f"job {number} timed out" for number in range(quotations)]
+    assert reports_timeout(f"cannot add {titles}", {"titles": titles}) == is_timeout
+
+
+@pytest.mark.parametrize(("secret", "is_masked"), [("abc", False), ("abcd", True), (1234, True), ("true", False)])
+def test_a_secret_is_masked_in_answers_from_four_characters_on(secret, is_masked):
+    secrets = Secrets(ServerConfig(name="s", command=["s"]), ToolConfig(unlogged=["pin"]), None, {"pin": secret})
+    assert secrets.mask({"type": secret, "echo": [secret]}) == {"type": secret, "echo": [MASK if is_masked else secret]}
+
+
+def test_long_errors_answers_and_arguments_are_cut_for_the_model():
+    assert error_of(lookup("!" + "#" * 1_001).answer) == "#" * 1_000
+    assert model_messages.has_succeeded(text("#" * 1_001)["result"]).count("#") == 1_000
+    assert ["…" in model_messages.note("put", "#" * (size - 2), "") for size in (300, 301)] == [False, True]
