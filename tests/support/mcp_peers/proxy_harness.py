@@ -136,7 +136,7 @@ class ProxyHarness:
 
     @property
     def first_call_id(self):
-        return self.cluster.decisions()[0].decision.call_id
+        return next(found.decision.call_id for found in self.cluster.decisions() if found.decision.dispatch)
 
     @property
     def open_calls(self):

@@ -14,9 +14,10 @@ from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.vocabulary import Status
 from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP
 from tests.support.mcp_peers.in_virtual_time import text
-from tests.support.mcp_peers.journal_server import NO_CONFIG
+from tests.support.mcp_peers.journal_server import NO_CONFIG, TIMEOUT
 from tests.support.mcp_peers.proxy_harness import (
     FINISH,
+    LATE_WRITE,
     WRITE,
     with_proxy,
     writes_and_answers,
@@ -107,3 +108,53 @@ async def test_the_notes_of_version_0_2_say_which_calls_need_an_undo(proxy, is_u
     await proxy.start(DELETE)
     await asyncio.sleep(30)
     assert (proxy.store, proxy.open_calls) == (store, [])
+
+
+@with_proxy
+async def test_a_lost_request_counts_as_absent_only_after_timeout_and_settle_from_the_takeover(proxy):
+    await kill_during_write(proxy, FINISH + LOOKUP)
+    proxy.store.clear()
+    await asyncio.sleep(100)
+    await proxy.start(FINISH + LOOKUP)
+    await asyncio.sleep(6.9)
+    assert proxy.open_calls == [Status.COMPENSATING]
+    await asyncio.sleep(5)
+    assert proxy.open_calls == []
+
+
+@with_proxy
+async def test_a_lookup_on_another_machine_does_not_prove_absence(proxy):
+    proxy.patch(type(proxy.files), "daemon_name", lambda _: "lost-1")
+    await kill_during_write(proxy, FINISH + LOOKUP)
+    proxy.patch(type(proxy.files), "daemon_name", lambda _: "other-1")
+    proxy.store.clear()
+    await proxy.start(FINISH + LOOKUP)
+    await proxy.fence._calls.log.planner.cancel(proxy.first_call_id)
+    await asyncio.sleep(120)
+    assert (proxy.requests, len(proxy.open_calls)) == (["put"], 1)
+
+
+@with_proxy
+async def test_a_success_of_version_0_2_can_be_rolled_back_without_a_note(proxy):
+    proxy.store["k"] = "v"
+    body = {"arguments": WRITE, "by": proxy.files.daemon_name()}
+    async with proxy.cluster.connect() as connection, Planner(connection) as planner:
+        await planner.complete(await planner.open("store/put", json.dumps(body).encode()), b"{}")
+    await proxy.start(DELETE)
+    await proxy.roll_back()
+    await asyncio.sleep(10)
+    assert proxy.store == {}
+
+
+@with_proxy
+async def test_the_refusal_of_another_token_outlasts_the_daemon_and_leaves_the_answer_to_its_owner(proxy):
+    old, new = Account("old", "old", "ada"), Account("new", "new", "ada")
+    client = await proxy.start(FINISH, old)
+    await client.give_up("put", TIMEOUT, **LATE_WRITE)
+    client.die()
+    await asyncio.sleep(10)
+    assert "another environment" in await proxy.client(new).call("put", **LATE_WRITE)
+    await asyncio.sleep(1)
+    await proxy.kill()
+    assert await (await proxy.start(FINISH, new)).read("put", **LATE_WRITE) == ["done"]
+    assert (await proxy.client(old).call("put", **LATE_WRITE), proxy.requests) == ("done", ["put", "put"])

@@ -32,6 +32,7 @@ from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerAnswer
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tasks import call_to_the_end
+from epochfence.protocol.conventions.relations import is_undo
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.backoff import backoff
 from epochfence.system.bounded_dict import BoundedDict
@@ -105,7 +106,8 @@ class Undoer:
         if sent is not None:
             return not sent.is_started or (sent.has_ended and sent.is_undone)
         is_of_version_0_2 = "environment" not in values and values.get("by") == self._daemon
-        return is_of_version_0_2 and effect.run.call_id == effect.call_id and not self._notes.needs_undo(effect.call_id)
+        is_rollback = is_undo(effect.run.idempotency_key)  # the key begins with the id of the compensated call
+        return is_of_version_0_2 and not is_rollback and not self._notes.needs_undo(effect.call_id)
 
     # ---- the account ------------------------------------------------------------------------------------------------
 
