@@ -11,6 +11,7 @@ from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.accounts import account_of
 from epochfence.mcp_proxy.transport.servers import Greeting
 from epochfence.mcp_proxy.transport.session import Account
+from tests.support.mcp_peers.fenced_store import DELETE
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.proxy_harness import (
     REFUSED,
@@ -131,3 +132,20 @@ async def test_only_calls_of_one_account_wait_for_a_common_resource(proxy, accou
     await proxy.client(account).call("put", key="k", value="second", files=[7.0, "b"])
     await asyncio.sleep(3)
     assert proxy.store == {"k": order}
+
+
+@with_proxy
+async def test_a_key_is_free_for_a_new_token_after_a_rollback(proxy):
+    client = await proxy.start(DELETE + 'key = "$.arguments.key"', OLD)
+    await client.call("put", **WRITE)
+    client.die()
+    await proxy.roll_back()
+    await asyncio.sleep(10)
+    assert (await proxy.client(NEW).call("put", **WRITE), proxy.store) == ("done", {"k": "v"})
+
+
+def test_the_digest_of_an_account_is_stable_because_call_ids_contain_it():
+    assert (
+        account_of(ServerConfig(name="store", command=["store"]), Greeting({"TOKEN": "a"}, ".")).name
+        == "3266793026b33781"
+    )

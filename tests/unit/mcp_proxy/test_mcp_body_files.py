@@ -12,13 +12,14 @@ import pytest
 from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.protocol.admission import Parameters
 from epochfence.testing import MemoryCluster, run
-from tests.support.mcp_peers.fenced_store import WRITE_BACK
+from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST, WRITE_BACK
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.proxy_harness import (
     WRITE,
     answers,
     raises,
     with_proxy,
+    writes_and_answers,
 )
 
 LARGE = {"value": "x" * 20_000}
@@ -150,3 +151,14 @@ async def test_the_files_of_a_forgotten_call_stay_while_its_rollback_fails(proxy
     proxy.tools.clear()
     await asyncio.sleep(310)
     assert proxy.store == {"k": LARGE["value"]}
+
+
+@with_proxy
+async def test_the_files_of_a_lookup_and_of_a_repeated_key_are_tied_to_their_call(proxy):
+    proxy.cluster = MemoryCluster(1, parameters=Parameters(max_body_bytes=5_000))
+    proxy.tools["put"] = writes_and_answers(LOST)
+    client = await proxy.start(DELETE + LOOKUP + 'key = "$.arguments.key"')
+    for _ in range(2):
+        assert await client.call("put", key="k", **LARGE) == LARGE["value"]
+    files = list(proxy.files.bodies.iterdir())
+    assert {file.stem for file in files} == {file.stem for file in files if file.suffix}

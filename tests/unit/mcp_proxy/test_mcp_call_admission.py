@@ -11,15 +11,16 @@ from epochfence.mcp_proxy.fence import (
     unconfigured_tools,
 )
 from epochfence.protocol.vocabulary import Status
-from tests.support.mcp_peers.fenced_store import DELETE, LOST
+from tests.support.mcp_peers.fenced_store import DELETE, LOST, WRITE_BACK
 from tests.support.mcp_peers.in_virtual_time import text
-from tests.support.mcp_peers.journal_server import NO_CONFIG
+from tests.support.mcp_peers.journal_server import NO_CONFIG, TIMEOUT
 from tests.support.mcp_peers.proxy_harness import (
     FINISH,
     LATE_WRITE,
     REFUSED,
     WRITE,
     answers,
+    now_s,
     raises,
     with_proxy,
     writes_and_answers,
@@ -122,3 +123,52 @@ async def test_a_daemon_is_not_idle_while_a_call_waits_for_the_log(proxy):
     proxy.launch(DELETE)
     await proxy.client().begin("put", **WRITE)
     assert not proxy.fence.is_idle
+
+
+@with_proxy
+async def test_a_cancelled_call_in_the_middle_of_the_line_delays_no_later_call(proxy):
+    client = await proxy.start(FINISH)
+    await client.call("get", key="k")
+    proxy.cluster.stop_processor()
+    asyncio.get_running_loop().call_later(2, proxy.cluster.start_processor)
+    await client.begin("put", **WRITE)
+    await client.give_up("get", key="cancelled")
+    assert (await client.call("get", key="k"), now_s()) == ("v", pytest.approx(2, abs=0.1))
+
+
+@with_proxy
+async def test_a_waiting_call_is_refused_once_the_call_in_its_way_is_no_longer_wanted(proxy):
+    client = await proxy.start(FINISH + 'resource = "$.arguments.key"\nsettle_s = 20')
+    first = await client.begin("put", **WRITE, after_s=100)
+    await client.begin("put", key="unrelated", value="v", after_s=100)
+    await asyncio.sleep(1)
+    second = await client.begin("put", key="k", value="second")
+    await asyncio.sleep(7)
+    await client.cancel(first, TIMEOUT)
+    assert "is running. Nothing was done." in (await client.texts(second))[0]
+    assert now_s() == pytest.approx(11, abs=0.1)
+
+
+@pytest.mark.parametrize("setting", ["resource", "key"])
+@with_proxy
+async def test_a_refusal_names_the_blocking_call_of_another_daemon(proxy, setting):
+    table = f'[tools.put]\n{setting} = "$.arguments.key"\n'
+    await (await proxy.start(table)).begin("put", **LATE_WRITE)
+    await asyncio.sleep(1)
+    proxy.files = type(proxy.files)(proxy.files.folder.with_name("other")).make()
+    client = await proxy.start(table + "timeout_s = 5")
+    assert f"{proxy.first_call_id} is running" in await client.call("put", **LATE_WRITE)
+
+
+@with_proxy
+async def test_a_stalled_log_is_not_blamed_on_the_server(proxy):
+    proxy.tools["get"] = answers(text("not found"), after_s=2)
+    client = await proxy.start(WRITE_BACK)
+    asyncio.get_running_loop().call_later(1, proxy.cluster.stop_processor)
+    assert "did not answer" not in await client.call("put", **WRITE)
+
+
+@with_proxy
+async def test_a_call_without_the_argument_for_its_old_state_still_reaches_the_server(proxy):
+    proxy.tools["put"] = answers(text("a key is needed", isError=True))
+    assert (await (await proxy.start(WRITE_BACK)).call("put"), proxy.requests) == ("a key is needed", ["put"])

@@ -49,6 +49,10 @@ def test_without_a_control_only_a_bare_or_declared_notice_proves_absence(control
         ("file", "file not found", "file not found", "ABSENT"),
         ("A1", "!not found", "not found", "UNKNOWN"),
         ("A1", "!busy", "not found", "UNKNOWN"),
+        ("A1", "Error: busy", "not found", "UNKNOWN"),
+        ("A1", "null", "null", "ABSENT"),
+        ("A1", "Tickets: A1", "Tickets: A1", "PRESENT"),
+        ("A1", "!missing: A1", "!missing: A1", "UNKNOWN"),
         ("A1", '{"count": 1}', '{"count": 0}', "PRESENT"),
         ("A1", '{"request": 1}', '{"request": 2}', "UNKNOWN"),
         ("A1", '{"count": 0}', "not found", "UNKNOWN"),
@@ -123,3 +127,30 @@ def test_long_errors_answers_and_arguments_are_cut_for_the_model():
     assert error_of(lookup("!" + "#" * 1_001).answer) == "#" * 1_000
     assert model_messages.has_succeeded(text("#" * 1_001)["result"]).count("#") == 1_000
     assert ["…" in model_messages.note("put", "#" * (size - 2), "") for size in (300, 301)] == [False, True]
+
+
+@pytest.mark.parametrize(
+    "result", [{"structuredContent": {"id": "A1"}}, {"content": [{"type": "image", "data": "AA"}]}]
+)
+def test_a_record_without_text_is_not_an_empty_answer(result):
+    found, control = Lookup({}, ServerAnswer({"result": result}, b"")), Lookup({}, lookup("").answer)
+    assert compared_evidence(found, control, matches_config=False).name == "PRESENT"
+
+
+def test_a_lost_connection_of_a_bridge_is_in_doubt_only_as_a_protocol_error():
+    assert not had_no_effect(
+        ServerAnswer({"error": {"code": -32000, "message": "Connection closed"}}, b""), ToolConfig()
+    )
+    assert had_no_effect(lookup("!Connection closed").answer, ToolConfig())
+
+
+def test_a_secret_that_contains_another_is_masked_whole_and_other_values_stay():
+    plain = {"count": 1234, "password": True, "pairs": [["color", "blue"]]}
+    secrets = Secrets(
+        ServerConfig(name="s", command=["s"]),
+        ToolConfig(in_doubt="finish"),
+        None,
+        plain | {"token": 'ab"cd', "secret": 'ab"cdef'},
+    )
+    assert secrets.arguments == plain | {"token": MASK, "secret": MASK}
+    assert secrets.mask(['ab"cdef', 'ab\\"cd']) == [MASK, MASK]

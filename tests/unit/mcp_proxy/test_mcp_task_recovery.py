@@ -16,6 +16,7 @@ from tests.support.mcp_peers.proxy_harness import (
     SIGN_IN,
     WRITE,
     answers,
+    raises,
     with_proxy,
     writes_and_answers,
 )
@@ -181,3 +182,49 @@ async def test_a_decided_task_cannot_be_cancelled_and_leaves_memory_after_an_hou
     assert list(client.session.tasks) == ["t"]
     await asyncio.sleep(2)
     assert (client.session.tasks, await end_of(client), proxy.store) == ({}, "done", {"k": "v"})
+
+
+@with_proxy
+async def test_the_task_of_a_dead_client_is_undone(proxy):
+    (await start_task(proxy)).die()
+    set_task(proxy, **COMPLETED)
+    await asyncio.sleep(15)
+    assert (proxy.store, proxy.open_calls) == ({}, [])
+
+
+@with_proxy
+async def test_a_client_gets_its_own_task_and_not_a_newer_one_of_another_token(proxy):
+    await start_task(proxy, **COMPLETED)
+    set_task(proxy, status="completed", **text("of the other"))
+    await proxy.client(NEW).ask("tools/call", name="put", arguments=WRITE)
+    await asyncio.sleep(1)
+    assert await end_of(proxy.client(OLD)) == "done"
+
+
+@with_proxy
+async def test_with_one_declared_account_any_client_learns_that_a_task_was_undone(proxy):
+    (await start_task(proxy, "account = []\n" + DELETE)).die()
+    set_task(proxy, **COMPLETED)
+    await asyncio.sleep(15)
+    assert "has been undone" in await end_of(proxy.client())
+
+
+@with_proxy
+async def test_a_question_about_a_task_waits_for_the_first_connection(proxy):
+    await start_task(proxy, **COMPLETED)
+    await proxy.kill()
+    proxy.cluster.connect = raises(ClusterError("down"))
+    proxy.launch(DELETE)
+    asyncio.get_running_loop().call_later(1, delattr, proxy.cluster, "connect")
+    assert await end_of(proxy.client(OLD)) == "done"
+
+
+@with_proxy
+async def test_the_end_of_a_task_does_not_change_once_the_client_has_read_it(proxy):
+    client = await start_task(proxy)
+    proxy.cluster.stop_processor()
+    await asyncio.sleep(15)
+    assert "the fence does not answer" in await end_of(client)
+    proxy.cluster.start_processor()
+    await asyncio.sleep(5)
+    assert "the fence does not answer" in await end_of(client)

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from epochfence.errors import EpochfenceError
+from epochfence.errors import ClusterError, EpochfenceError
+from epochfence.mcp_proxy.fence.bodies import Bodies
 from epochfence.mcp_proxy.fence.owed_calls import owed_in
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
 from epochfence.mcp_proxy.transport.session import Account, ServerGoneError
@@ -21,12 +22,19 @@ from tests.support.mcp_peers.proxy_harness import (
     crashes,
     hangs,
     now_s,
+    raises,
     with_proxy,
     writes_and_answers,
 )
 from tests.support.replicas.on_call import OnCall
 
 NO_CLIENT = NoClientError("start the client")
+
+
+def record_events(proxy):
+    events, append = [], proxy.cluster.append
+    proxy.cluster.append = lambda event: events.append(event) or append(event)
+    return events
 
 
 async def crash_after_write(proxy, tables=DELETE, account=None):
@@ -230,8 +238,7 @@ async def test_an_undo_is_not_sent_with_an_empty_list_of_created_things(proxy):
 
 @with_proxy
 async def test_a_secret_in_the_error_of_an_undo_stays_out_of_the_log(proxy):
-    events, append = [], proxy.cluster.append
-    proxy.cluster.append = lambda event: events.append(event) or append(event)
+    events = record_events(proxy)
     proxy.tools["delete"] = answers(text("cannot remove swordfish", isError=True))
     await (await proxy.start(DELETE + 'unlogged = ["value"]')).call("put", key="k", value="swordfish", after_s=8)
     await asyncio.sleep(10)
@@ -275,3 +282,85 @@ async def test_a_lookup_without_its_argument_is_escalated(proxy):
     await (await proxy.start("[tools.put]\ntimeout_s = 5\n" + LOOKUP)).call("put")
     await asyncio.sleep(30)
     assert (proxy.requests, proxy.open_calls) == (["put"], [Status.ESCALATED])
+
+
+@pytest.mark.parametrize(
+    ("answer", "undos"),
+    [
+        (text("half done", isError=True), 1),
+        (text("queued", isError=True), 2),
+        (text("timed out", isError=True), 2),
+        ({"error": {"message": "broken"}}, 2),
+    ],
+)
+@with_proxy
+async def test_an_undo_runs_again_only_if_the_failed_request_may_still_land(proxy, answer, undos):
+    proxy.tools["put"] = answers(answer)
+    await (await proxy.start(DELETE + 'harmless = "sold out"\ndoubtful = "queued"')).call("put", **WRITE)
+    await asyncio.sleep(15)
+    assert proxy.requests.count("delete") == undos
+
+
+@pytest.mark.parametrize(
+    ("start_error", "tools", "reason"),
+    [
+        (EpochfenceError("no such program"), {}, "delete could not be called: no such program"),
+        (None, {"delete": crashes}, "NoReplyError"),
+        (None, {"delete": answers(text("busy", isError=True))}, "delete said: busy"),
+    ],
+)
+@with_proxy
+async def test_the_log_says_why_an_undo_has_failed(proxy, start_error, tools, reason):
+    events = record_events(proxy)
+    proxy.start_error = start_error
+    proxy.tools.update(tools)
+    await crash_after_write(proxy, WRITE_BACK)
+    await asyncio.sleep(10)
+    assert reason in repr(events)
+
+
+@with_proxy
+async def test_the_log_says_why_a_lookup_has_failed(proxy):
+    events = record_events(proxy)
+    proxy.tools.update(put=answers(LOST), get=answers(text("busy", isError=True)))
+    await (await proxy.start("[tools.put]\ntimeout_s = 5\n" + LOOKUP)).call("put", **WRITE)
+    await asyncio.sleep(10)
+    assert "get said: busy" in repr(events)
+
+
+@with_proxy
+async def test_a_finishing_call_is_not_looked_up_while_its_server_works_on_it(proxy):
+    client = await proxy.start(FINISH + LOOKUP)
+    number = await client.begin("put", **WRITE, after_s=30)
+    await asyncio.sleep(1)
+    await proxy.fence._calls.log.planner.cancel(proxy.first_call_id)
+    await client.texts(number)
+    assert proxy.requests == ["put"]
+
+
+@with_proxy
+async def test_the_lookup_supplies_the_answer_that_the_undo_of_a_hanging_call_needs(proxy):
+    proxy.tools["put"] = writes_and_answers(text("same"), after_s=1_000)
+    client = await proxy.start(DELETE.replace("$.arguments.key", "$.result.text") + LOOKUP)
+    await client.give_up("put", key="same", value="same")
+    await asyncio.sleep(24)
+    assert proxy.store == {}
+
+
+@with_proxy
+async def test_an_undo_is_promised_while_the_answer_that_it_needs_can_still_come(proxy):
+    proxy.tools["put"] = writes_and_answers(text("k"), after_s=8)
+    client = await proxy.start(DELETE.replace("$.arguments.key", "$.result.text"))
+    assert "and it cannot" not in await client.call("put", **WRITE)
+    await asyncio.sleep(10)
+    assert proxy.store == {}
+
+
+@with_proxy
+async def test_a_call_that_fails_before_it_is_sent_is_not_undone(proxy):
+    proxy.store["k"] = "of another call"
+    client = await proxy.start(DELETE + LOOKUP)
+    proxy.patch(Bodies, "note_call", raises(ClusterError("no thread")))
+    assert "Nothing was done" in await client.call("put", **WRITE)
+    await asyncio.sleep(15)
+    assert (proxy.requests, proxy.open_calls) == ([], [])

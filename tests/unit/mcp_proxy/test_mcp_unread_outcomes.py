@@ -6,7 +6,8 @@ import pytest
 
 from epochfence.mcp_proxy.transport.client_presence import stream_notice
 from epochfence.mcp_proxy.transport.messages import to_line
-from tests.support.mcp_peers.fenced_store import LOST
+from epochfence.mcp_proxy.transport.session import Account
+from tests.support.mcp_peers.fenced_store import DELETE, LOST
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.journal_server import TIMEOUT
 from tests.support.mcp_peers.proxy_harness import (
@@ -14,8 +15,10 @@ from tests.support.mcp_peers.proxy_harness import (
     LATE_WRITE,
     WRITE,
     answers,
+    hangs,
     now_s,
     with_proxy,
+    writes_and_answers,
 )
 
 SLOW = WRITE | {"after_s": 3}
@@ -243,3 +246,128 @@ async def test_a_retry_during_an_outage_leaves_the_answer_for_the_next_retry(pro
     assert "has succeeded" in (await client.read("put", **SLOW))[-1]
     proxy.cluster.reconnect()
     assert (await client.call("put", **SLOW), proxy.requests) == ("done", ["put"])
+
+
+@with_proxy
+async def test_a_model_that_was_told_to_wait_gets_no_note_before_the_failure(proxy):
+    proxy.tools["put"] = answers(text("sold out", isError=True), after_s=15)
+    client = await proxy.start(FINISH + "max_timeout_s = 10")
+    await client.call("put", **WRITE)
+    assert await notes(client) == []
+    await asyncio.sleep(6)
+    assert "made again: sold out" in (await notes(client))[0]
+
+
+@with_proxy
+async def test_a_retry_that_has_left_does_not_keep_the_call_alive(proxy):
+    proxy.tools["put"] = hangs
+    client = await proxy.start(FINISH)
+    for _ in range(2):
+        await client.give_up("put", TIMEOUT, **WRITE)
+    await asyncio.sleep(19.9)
+    assert client.server.cancellations == 0
+    await asyncio.sleep(0.7)
+    assert client.server.cancellations == 1
+
+
+@with_proxy
+async def test_cancelling_a_repeat_does_not_cancel_a_call_that_is_still_awaited(proxy):
+    client = await proxy.start(FINISH)
+    first = await client.begin("put", **LATE_WRITE)
+    await asyncio.sleep(2)
+    await client.give_up("put", **LATE_WRITE)
+    assert (await client.texts(first), client.server.cancellations) == (["done"], 0)
+
+
+@with_proxy
+async def test_a_repeat_runs_if_the_call_that_it_waits_for_never_starts(proxy):
+    client = await proxy.start(FINISH + 'resource = "r"')
+    await client.begin("put", key="blocker", value="v", after_s=4)
+    await asyncio.sleep(0.5)
+    first = await client.begin("put", **WRITE)
+    await asyncio.sleep(1)
+    repeat = await client.begin("put", **WRITE)
+    await asyncio.sleep(1)
+    await client.cancel(first)
+    assert (await asyncio.wait_for(client.texts(repeat), 10), proxy.requests) == (["done"], ["put", "put"])
+
+
+@with_proxy
+async def test_another_token_does_not_get_the_refusal_of_the_call_that_it_waited_for(proxy):
+    proxy.tools["put"] = answers(text("private", isError=True), after_s=2)
+    client = await proxy.start(FINISH, Account("old", "old", "ada"))
+    await client.give_up("put", TIMEOUT, **WRITE)
+    client.die()
+    proxy.tools.clear()
+    assert await proxy.client(Account("new", "new", "ada")).read("put", **WRITE) == ["done"]
+
+
+@with_proxy
+async def test_an_unfenced_write_counts_while_the_first_call_is_still_awaited(proxy):
+    client = await proxy.start(FINISH)
+    await client.begin("put", **LATE_WRITE)
+    await asyncio.sleep(2)
+    await client.call("delete", key="k")
+    assert "another write has followed it" in await client.call("put", **LATE_WRITE)
+
+
+@with_proxy
+async def test_an_unfenced_write_counts_after_the_first_call_has_ended(proxy):
+    client = await miss_an_answer(proxy)
+    await client.call("delete", key="k")
+    assert "another write has followed it" in await client.call("put", **SLOW)
+
+
+@with_proxy
+async def test_a_write_before_the_first_call_does_not_lie_between(proxy):
+    older, client = await proxy.start(FINISH), proxy.client()
+    await older.call("delete", key="k")
+    await asyncio.sleep(1)
+    await client.give_up("put", TIMEOUT, **SLOW)
+    client.die()
+    assert (await older.call("put", **SLOW), proxy.requests.count("put")) == ("done", 1)
+
+
+@with_proxy
+async def test_a_note_in_a_resumed_stream_is_unread_until_the_reply_ends(proxy):
+    client = await miss_an_answer(proxy)
+    await notes(client)
+    for is_open in (False, True):
+        await client.session.from_client(to_line(stream_notice(1, is_open=is_open)))
+    assert (await client.call("put", **SLOW), proxy.requests.count("put")) == ("done", 1)
+
+
+@with_proxy
+async def test_another_clients_stream_or_death_says_nothing_about_a_note(proxy):
+    client, other = await miss_an_answer(proxy), proxy.client()
+    await notes(client)
+    await client.session.from_client(to_line(stream_notice(1, is_open=False)))
+    await other.session.from_client(to_line(stream_notice(1, is_open=True)))
+    assert len(await notes(client)) == 1
+    await other.begin("get", key="k", after_s=5)
+    other.die()
+    assert await notes(client) == []
+
+
+@with_proxy
+async def test_a_note_is_unread_while_another_session_of_the_reply_waits(proxy):
+    (await miss_an_answer(proxy)).die()
+    assert len(await notes(proxy.client())) == 1
+    await proxy.client().call("get", key="k", after_s=3)
+    assert (await proxy.client().call("put", **SLOW), proxy.requests.count("put")) == ("done", 1)
+
+
+@with_proxy
+async def test_a_failed_finishing_call_with_an_undo_is_reported_as_undone(proxy):
+    proxy.tools["put"] = writes_and_answers(text("timed out", isError=True))
+    client = await proxy.start(DELETE + 'in_doubt = "finish"')
+    assert "undone" in await client.call("put", **WRITE)
+
+
+@with_proxy
+async def test_a_cancelled_call_that_is_undone_needs_no_note(proxy):
+    proxy.tools["put"] = writes_and_answers(LOST, after_s=2)
+    client = await proxy.start(DELETE + 'in_doubt = "finish"')
+    await client.give_up("put", **WRITE)
+    await asyncio.sleep(30)
+    assert (await notes(client), proxy.store) == ([], {})
