@@ -1,10 +1,13 @@
 """Nothing in an agent grows with its history. `make soak` measures the same on a real log."""
 
 import asyncio
+import inspect
 from contextlib import AsyncExitStack
+from itertools import product
 
 import pytest
 
+from epochfence.calls.undoing.compensation import CompensationRunner
 from epochfence.clients import ledgers
 from epochfence.log import recent_records
 from epochfence.system.bounded_dict import BoundedDict
@@ -27,8 +30,29 @@ def small_caches(monkeypatch):
     monkeypatch.setattr(soak, "MISSED_EVERY", 2)
 
 
+@pytest.fixture
+def fill_lazy_state(monkeypatch):
+    """Create the state that a replica gets at its first use of each tool and each partition.
+
+    The replicas race for the undos, and some ids are random. So a first use can fall into any round.
+    """
+    runners = []
+    init = CompensationRunner.__init__
+    monkeypatch.setattr(CompensationRunner, "__init__", lambda self, *args: runners.append(self) or init(self, *args))
+
+    def fill(cluster):
+        for runner in runners:
+            for name, tool in runner._tools.items():
+                inspect.getmembers(tool)  # computes the cached properties
+                runner._slots[name]
+            for place in product(cluster.facts.input_topics, range(cluster.facts.partition_count)):
+                runner._calls.connection.written.setdefault(place, -1)
+
+    return fill
+
+
 @scene(retention_ms=RETENTION_S * 1000)
-async def test_no_structure_grows_past_the_retention(shop, small_caches, tmp_path, caplog):
+async def test_no_structure_grows_past_the_retention(shop, small_caches, fill_lazy_state, tmp_path, caplog):
     caplog.set_level("CRITICAL", "epochfence")  # pytest keeps each record
     workload = soak.Workload(3 * ROUND)
     censuses = []
@@ -42,6 +66,7 @@ async def test_no_structure_grows_past_the_retention(shop, small_caches, tmp_pat
             await workload.run(10, at_once=1)
         restarted_bystander = await open_replica(tmp_path / "journal")
         caller = await open_replica()
+        fill_lazy_state(shop.cluster)
         for until_order in (ROUND, 2 * ROUND, 3 * ROUND):
             await workload.run(until_order, at_once=1)
             await asyncio.sleep(2 * RETENTION_S)
