@@ -236,7 +236,7 @@ async def test_a_blocked_call_is_refused_even_if_the_log_cannot_name_its_blocker
     await client.begin("append")
     await asyncio.sleep(1)
     proxy.patch(proxy_fence.resources, "why_blocked", state)
-    assert "is not over yet. Nothing was done." in await client.call("put", **WRITE)
+    assert "or the log is slow. Nothing was done." in await client.call("put", **WRITE)
     assert now_s() == pytest.approx(1 + wait_s, abs=0.1)
     await asyncio.sleep(30)
     assert proxy.requests == ["append"]

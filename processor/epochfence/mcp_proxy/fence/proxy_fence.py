@@ -472,7 +472,7 @@ class ProxyFence(SessionFence):
             async with timeout(_EXPLAIN_S):
                 return await resources.why_blocked(self._calls, await self._calls_in_the_way(call))
         except (TimeoutError, EpochfenceError):
-            return resources.NOT_OVER
+            return resources.UNKNOWN_BLOCKER
 
     async def _calls_in_the_way(self, call: ProxiedCall) -> list[str]:
         """The call_ids that a call may be waiting for: by its key, its resources, or the target of its undo."""

@@ -16,6 +16,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.stories.commands import command
 
 NOT_OVER = "an earlier call on the same object is not over yet"
+UNKNOWN_BLOCKER = f"either {NOT_OVER}, or the log is slow"
 
 
 def resources_of(server: str, account: str, tool: ToolConfig, request: dict[str, Any]) -> list[str]:
@@ -66,4 +67,4 @@ async def why_blocked(calls: Calls, candidates: Iterable[str]) -> str:
             return f"{NOT_OVER}: the call {call_id} is flagged for an operator, who can free the object with {resolve}"
         doing = "is running" if isinstance(state, Permit) else "is being undone or checked"
         return f"{NOT_OVER}: the call {call_id} {doing}"
-    return f"{NOT_OVER}. `epochfence mcp status` shows the calls that are not over"
+    return f"{UNKNOWN_BLOCKER}. `epochfence mcp status` shows the calls that are not over"
