@@ -34,7 +34,7 @@ groups:
         expr: sum by (job) (increase(epochfence_decisions_total{reason="COMPENSATION_FAILED"}[10m])) > 10
         labels: {severity: ticket}
         annotations:
-          summary: Undos keep failing.
+          summary: More than 10 undos have failed in the last 10 minutes, not counting those of escalated calls.
           command: epochfence audit report --since 1h
 
       - alert: EpochfenceUndoRanTwice

@@ -247,6 +247,8 @@ def _show(selection: Selection, request: Request, undoless_tools: set[str], comm
         say(line)
     if not any(call.record.may_stand and call.record.tool not in undoless_tools for call in calls):
         return
+    if request.resolution is Resolution.UNDO_AGAIN:
+        say("if an undo cannot work: remove the effect by hand and add --done, or add --keep to let it stay")
     say(f"nothing was changed. This command {_WITH_APPLY[request.resolution]}, and touches no other call:")
     if request.as_json:
         notify(command)
