@@ -123,6 +123,8 @@ class CallLog:
         self._no_ledgers_until_s = -math.inf
         self._ahead_ms = 0
         """How far the log's clock is ahead of this machine's."""
+        self._ahead_of_loop_ms = -math.inf
+        """The same for the event loop's clock, which has no steps."""
         self._read_last: tuple[int, int, ToolCall] | None = None
         """The partition, the offset and the event of the ToolCall that was read last."""
         self.retention_ms: int | None = None
@@ -160,7 +162,7 @@ class CallLog:
         return KEEP_WHILE_OPEN_MS
 
     def now_ms(self) -> int:
-        """The log's clock, as of the last answer of a ledger. It errs towards the past."""
+        """The log's clock, from the answers of ledgers. It errs towards the past, by the quickest answer's delay."""
         return self.connection.now_ms() + self._ahead_ms
 
     # ---- calls ------------------------------------------------------------------------------------------------------
@@ -320,22 +322,31 @@ class CallLog:
     async def require_head(self, name: str, option: str) -> LedgerHead:
         """The head of a ledger that `option` cannot do without. Raises LedgersUnavailableError with this name."""
         try:
-            return self._noted(await self._ledgers.head(name))
+            return await self._noted(self._ledgers.head(name))
         except LedgersUnavailableError as error:
             raise LedgersUnavailableError(f"{option} cannot be used: {error}") from None
 
     async def _answered(self, request: Awaitable[LedgerHead]) -> LedgerHead | None:
         """Await a request to a ledger. None if the processor has no ledgers; they are then left alone for a while."""
         try:
-            return self._noted(await request)
+            return await self._noted(request)
         except LedgersUnavailableError:
             self._no_ledgers_until_s = asyncio.get_running_loop().time() + _ASK_FOR_LEDGERS_AGAIN_S
             return None
 
-    def _noted(self, head: LedgerHead) -> LedgerHead:
-        """Learn the log's clock and its limits from the head of a ledger, and return the head."""
+    async def _noted(self, request: Awaitable[LedgerHead]) -> LedgerHead:
+        """Await the head of a ledger, and learn the log's clock and its limits from it.
+
+        The log has read its clock between the request and the answer. The estimate moves only as far as that requires.
+        If a late answer set it back, the next lease or deadline that this process writes would end too early.
+        """
+        clock = asyncio.get_running_loop().time
+        asked_ms = int(clock() * 1000)
+        head = await request
+        answered_ms = int(clock() * 1000)
+        self._ahead_of_loop_ms = min(max(self._ahead_of_loop_ms, head.now_ms - answered_ms), head.now_ms - asked_ms)
+        self._ahead_ms = answered_ms + int(self._ahead_of_loop_ms) - self.connection.now_ms()
         self._no_ledgers_until_s = -math.inf
-        self._ahead_ms = head.now_ms - self.connection.now_ms()
         self.retention_ms = head.retention_ms
         self.max_body_bytes = head.max_body_bytes
         return head

@@ -68,8 +68,7 @@ class Lease:
     def _is_confirmed_in_time(self, asked_s: float, until_ms: int) -> bool:
         """Whether other processes still expect a request of this try.
 
-        The log's clock shows only an entry that was written late, because a late answer sets that clock back by its
-        own delay. So this process's clock must agree.
+        The estimate of the log's clock lags if all answers so far were late. So this process's clock must agree.
         """
         waited_ms = (asyncio.get_running_loop().time() - asked_s) * 1000
         return self._calls.now_ms() < until_ms and waited_ms < max(self._length_ms, self._run.tool.timeout_ms)

@@ -138,19 +138,33 @@ class UndoLease:
             await releasing
         return True
 
-    async def _take(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
+    async def _take(self, call: UnfinishedCall, entry: UndoLeaseEntry, margin_s: float = 0) -> bool:
         """Take or renew the lease. Returns False if another process was first."""
         self._leased_s = asyncio.get_running_loop().time()
-        return await self._write(call, replace(entry, runs_until_ms=self._calls.now_ms() + self._lease_ms))
+        until_ms = self._calls.now_ms() + self._lease_ms + round(margin_s * 1000)
+        return await self._write(call, replace(entry, runs_until_ms=until_ms))
 
     @property
     def _age_s(self) -> float:
         return asyncio.get_running_loop().time() - self._leased_s
 
     async def _check_last(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
-        """Raise NoAnswer unless the undo may start now."""
+        """Raise NoAnswer unless the undo may start now.
+
+        A slow check can leave less of the lease than the undo's timeout. It is then repeated with a longer lease, so
+        that the undo also starts on a log that is always slow.
+        """
+        margin_s = 0.0
+        while True:
+            await self._confirm(call, entry, margin_s)
+            if self._age_s - margin_s <= max(self._tool.settle_ms / 1000, _RENEW_AFTER_S):
+                return
+            margin_s = min(2 * self._age_s, 2 * margin_s + self._lease_ms / 1000)  # one long pause adds little
+
+    async def _confirm(self, call: UnfinishedCall, entry: UndoLeaseEntry, margin_s: float) -> None:
+        """Raise NoAnswer if the lease is lost, or the undo is no longer wanted."""
         try:
-            if self._age_s > _RENEW_AFTER_S and not await self._take(call, entry):
+            if self._age_s > _RENEW_AFTER_S and not await self._take(call, entry, margin_s):
                 raise _UnconfirmedError
             await self._recovery.until_current()  # an operator may have closed the call
             if await self._is_lost():
