@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from epochfence.call_view.states import state_of_record
 from epochfence.calls import Calls, Identity, Request, Tool
 from epochfence.clients.function_runner import NoEffect
-from epochfence.errors import ClusterError
+from epochfence.errors import ClusterError, LogError
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters
 from epochfence.system.abandoned_tasks import abandon
@@ -166,6 +166,17 @@ class Replica:
         caller.add_done_callback(lambda _: caller.cancelled() or caller.exception())
         await asyncio.sleep(1)
         return caller
+
+
+def delete_opening(replica, call_id):
+    async def read_unless_deleted(*place):
+        call = await read_call(*place)
+        if call.call_id == call_id:
+            raise LogError("deleted")
+        return call
+
+    read_call = replica.connection.tool_call
+    replica.connection.tool_call = read_unless_deleted
 
 
 class Fleet:

@@ -13,6 +13,7 @@ from epochfence.clients.outcomes import Committed, Compensated, Compensating, Es
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import Compensation, Result, Timeout
 from epochfence.protocol.vocabulary import Cause
+from epochfence.system.bulkhead import THREADS_OF_A_TOOL
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -239,3 +240,22 @@ async def test_an_attempt_that_is_known_dead_may_still_land(fleet, lands, seats)
     assert fleet.states["a"] != "running"
     await asyncio.sleep(10)
     assert fleet.states["a"] == ("done" if seats else "undone")
+
+
+@pytest.mark.parametrize(("busy_until_s", "seats"), [(29.9, ["a"]), (30.1, [])])
+@scenario
+async def test_a_rate_limited_request_waits_for_a_thread_only_within_max_timeout(fleet, busy_until_s, seats):
+    async def book_in_thread(call):
+        try:
+            return await fleet.book(call)
+        finally:
+            call.run.free_slot()
+
+    replica = await fleet.replica(**FINISH)
+    fleet.tool.replies = [replace(REFUSES, error=rate_limit)]
+    caller = await replica.start("a", execute=book_in_thread, needs_thread=True)
+    for _ in range(THREADS_OF_A_TOOL):
+        asyncio.get_running_loop().call_at(busy_until_s, replica.calls._services.slots.request("book", 0).release)
+    outcome = await caller
+    await asyncio.sleep(60)
+    assert (isinstance(outcome, Committed), fleet.seats, len(fleet.tool.times)) == (bool(seats), seats, 1 + len(seats))

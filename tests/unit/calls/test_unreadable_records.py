@@ -15,19 +15,9 @@ from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.errors import ClusterError, LogError
 from tests.support.logs.scripted_calls import (
     FAILS,
+    delete_opening,
     scenario,
 )
-
-
-def delete_opening(replica, call_id):
-    async def read_unless_deleted(*place):
-        call = await read_call(*place)
-        if call.call_id == call_id:
-            raise LogError("deleted")
-        return call
-
-    read_call = replica.connection.tool_call
-    replica.connection.tool_call = read_unless_deleted
 
 
 @pytest.mark.parametrize("method", ["tool_call", "decision", "until_current"])

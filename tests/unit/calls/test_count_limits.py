@@ -1,0 +1,64 @@
+"""The limits on runs, threads and remembered entries, each from both sides."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from epochfence.calls import Identity, lifecycle
+from epochfence.clients.function_runner import NoEffect
+from epochfence.clients.outcomes import (
+    Committed,
+)
+from epochfence.errors import UsageError
+from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
+from tests.support.logs.scripted_calls import (
+    scenario,
+)
+
+
+@pytest.mark.parametrize(("refusals", "kind", "seats"), [(9, Committed, ["a"]), (10, UsageError, [])])
+@scenario
+async def test_a_request_passes_at_most_a_thousand_runs(fleet, monkeypatch, refusals, kind, seats):
+    async def not_started(run):
+        raise NoEffect(NOT_STARTED_PAYLOAD)
+
+    monkeypatch.setattr(lifecycle, "_MOST_RUNS", lifecycle._MOST_RUNS - 990)  # these runs would take seconds
+    replica = await fleet.replica()
+    for number in range(refusals):
+        await replica.calls.log.planner.run(not_started, b"a", tool="book", call_id=Identity("a").run_id(number))
+    (end,) = await asyncio.gather(replica.book("a", conversation=None), return_exceptions=True)
+    assert (type(end), fleet.seats) == (kind, seats)
+
+
+@pytest.mark.parametrize(("others", "takes_ticket"), [(9_999, True), (10_000, False)])
+@scenario
+async def test_ten_thousand_contended_resources_are_remembered(fleet, others, takes_ticket):
+    replica = await fleet.replica()
+    resources = replica.calls._services.resources
+    for name in ["row", *map(str, range(others))]:
+        resources.note_contention(name)
+    assert resources.update_contention("row") == takes_ticket
+    assert (type(await replica.book("a", resources=["row"])), fleet.seats) == (Committed, ["a"])
+
+
+@pytest.mark.parametrize(("others", "is_asked"), [(9_999, False), (10_000, True)])
+@scenario
+async def test_the_log_is_asked_about_a_holder_after_ten_thousand_other_successes(fleet, others, is_asked):
+    replica = await fleet.replica()
+    success = await replica.book("a", resources=["row"])
+    for number in range(others):
+        replica.calls._services.resources.note_success(replace(success, call_id=str(number)))
+    assert (type(await replica.book("b", resources=["row"])), fleet.seats) == (Committed, ["a", "b"])
+    assert fleet.cluster.decisions("a")[-1].decision.is_question == is_asked
+
+
+@pytest.mark.parametrize(("others", "is_awaited"), [(9_999, True), (10_000, False)])
+@scenario
+async def test_late_answers_are_awaited_for_ten_thousand_targets(fleet, others, is_awaited):
+    replica = await fleet.replica()
+    await fleet.crash_in_call("a")
+    await asyncio.sleep(60)
+    unfinished = replica.calls._services.unfinished
+    unfinished._silent.update({("other", b"%d" % number): [] for number in range(others)})
+    assert (unfinished.awaits_late_answer(replica.tool, b"a"), fleet.seats) == (is_awaited, [])
