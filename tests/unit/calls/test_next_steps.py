@@ -1,0 +1,136 @@
+"""The next step of an undo, of a call in doubt and of a failed attempt, for each fact that changes it."""
+
+import pytest
+
+from epochfence.calls.finishing import rules
+from epochfence.calls.finishing.retry_rules import FailedAttempt, reaction_to
+from epochfence.calls.finishing.rules import Doubt, FinishOptions
+from epochfence.calls.undoing.rules import Removal, Stage, due_times, next_step
+from epochfence.clients.attempt_verdict import AttemptVerdict
+from epochfence.protocol.conventions.tries import Ending, Tries
+
+PLAIN = FinishOptions(is_idempotent=False, has_lookup=False, has_undo=False, settle_ms=5)
+IDEMPOTENT = PLAIN._replace(is_idempotent=True)
+LOOKUP = PLAIN._replace(has_lookup=True)
+
+
+def removal_of(facts):
+    return Removal(**{"now_ms": 50, "has_undo": True, "has_lookup": True, "settle_ms": 5, "deadline_ms": 100} | facts)
+
+
+@pytest.mark.parametrize(
+    ("facts", "times"),
+    [
+        ({"ended_ms": 200}, [0, None, 205]),
+        ({"other_tries_land_ms": 104}, [0, None, 105]),
+        ({"other_tries_land_ms": 106}, [0, None, 106]),
+        ({"linger_until_ms": 200}, [200, None, 200]),
+        ({"linger_until_ms": 200, "ended_ms": 10}, [0, None, 105]),
+        ({"linger_until_ms": 20, "head_start_ms": 1, "is_found": True}, [21, 0, 106]),
+        ({"ended_ms": 10, "deadline_ms": 5_010}, [0, None, 5_015]),
+        ({"ended_ms": 10, "deadline_ms": 5_011}, [0, 15, 5_016]),
+        ({"ended_ms": 10, "deadline_ms": 5_011, "has_undo": False, "is_found": True}, [None, None, 5_016]),
+        ({"has_answer": True, "linger_until_ms": 200, "head_start_ms": 1}, [0, None, 0]),
+        ({"has_answer": True, "other_tries_land_ms": 70}, [0, None, 70]),
+        ({"has_answer": True, "other_tries_land_ms": 70, "settles_after_answer": True}, [0, None, 105]),
+        ({"has_answer": True, "other_tries_land_ms": 200, "settles_after_answer": True}, [0, None, 200]),
+    ],
+)
+def test_the_times_of_an_undos_stages(facts, times):
+    assert list(map(due_times(removal_of(facts)).get, Stage)) == times
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"),
+    [
+        ({"had_no_effect": True, "has_undo": False, "has_lookup": False}, "DONE"),
+        ({"had_no_effect": True, "has_answer": True}, "RUN LAST"),
+        ({"has_undo": False, "has_answer": True}, "ASK_A_PERSON"),
+        ({"has_undo": False, "is_found": True}, "ASK_A_PERSON"),
+        ({"has_undo": False, "look_at_ms": 50}, "LOOK"),
+        ({"now_ms": 105}, "RUN LAST"),
+        ({"done": 1, "is_found": True}, "RUN BETWEEN"),
+        ({"done": 1, "look_at_ms": 50}, "LOOK"),
+        ({"done": 1, "look_at_ms": 51}, "WAIT 51 of 105"),
+        ({"done": 1, "look_at_ms": 106}, "WAIT 105 of 105"),
+        ({"done": 2, "look_at_ms": 0}, "WAIT 105 of 105"),
+        ({"done": 1, "look_at_ms": 0, "has_lookup": False}, "WAIT 105 of 105"),
+        ({"done": 1, "look_at_ms": 0, "has_answer": True, "other_tries_land_ms": 70}, "WAIT 70 of 70"),
+        ({"look_at_ms": 0, "linger_until_ms": 60}, "WAIT 60 of 105"),
+    ],
+)
+def test_the_next_step_of_an_undo(facts, expected):
+    step = next_step(removal_of(facts))
+    details = {"RUN": f" {step.stage.name}", "WAIT": f" {step.until_ms} of {step.last_ms}"}
+    assert step.action.name + details.get(step.action.name, "") == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "tries", "facts", "expected"),
+    [
+        (PLAIN, Tries(ending=Ending.TAKEN_BACK), {"has_answer": True}, ("UNDO", None)),
+        (PLAIN, Tries(ending=Ending.ABSENT), {"has_answer": True}, ("CLOSE", None)),
+        (PLAIN, Tries(lands_until_ms=90), {"may_try": True}, ("ASK_A_PERSON", None)),
+        (PLAIN, Tries(), {"has_inner_calls": True}, ("UNDO", None)),
+        (PLAIN, Tries(), {"runs_here": True}, ("WAIT", None)),
+        (IDEMPOTENT, Tries(lands_until_ms=90), {"runs_here": True, "may_try": True}, ("WAIT", None)),
+        (IDEMPOTENT, Tries(runs_until_ms=90), {"may_try": True}, ("RETRY", None)),
+        (IDEMPOTENT, Tries(), {"may_try": True, "has_started": False}, ("CLOSE", None)),
+        (LOOKUP, Tries(), {"runs_here": True, "may_try": True, "found_nothing_ms": 40}, ("LOOK", None)),
+        (LOOKUP, Tries(runs_until_ms=10), {"found_nothing_ms": 40, "look_at_ms": 60}, ("WAIT", 60)),
+        (LOOKUP, Tries(retry_after_ms=90), {}, ("CLOSE", None)),
+    ],
+)
+def test_the_next_step_of_a_call_in_doubt(options, tries, facts, expected):
+    step = rules.next_step(options, Doubt(tries, 50, **facts))
+    assert (step.action.name, step.until_ms) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "stays", "runs_anew", "is_closed"),
+    [
+        (PLAIN, True, False, False),
+        (IDEMPOTENT, True, True, False),
+        (PLAIN._replace(has_undo=True), False, False, False),
+        (IDEMPOTENT._replace(has_undo=True), False, True, True),
+    ],
+)
+def test_only_the_future_of_a_dropped_call_depends_on_its_tool(options, stays, runs_anew, is_closed):
+    def future(ending):
+        return [rule(options, ending) for rule in (rules.may_stay, rules.may_run_anew, rules.will_be_closed)]
+
+    assert future(Ending.DROPPED) == [stays, runs_anew, is_closed]
+    assert future(None) == future(Ending.KEPT) == [True, False, False]
+    assert future(Ending.ABSENT) == [False, True, True]
+    assert future(Ending.TAKEN_BACK) == [False, False, False]
+
+
+def test_only_a_rollback_of_a_dropped_call_changes_an_ending():
+    ended = [Tries(ending=ending, answer_seq=7) for ending in Ending]
+    changes = [(tries.ending, later) for tries in ended for later in Ending if rules.end(tries, later) != tries]
+    assert changes == [(Ending.DROPPED, Ending.TAKEN_BACK)]
+
+
+def test_the_request_that_can_land_last_decides_when_a_call_is_quiet():
+    assert [rules.quiet_ms(Tries(2, runs_ms, 100), 5) for runs_ms in (0, 94, 96)] == [100, 100, 101]
+    assert [rules.deadline_ms(Tries(begun, 0, 100), 5) for begun in (1, 2)] == [0, 95]
+    assert rules.held_for_retry_ms(IDEMPOTENT._replace(has_lookup=True), 7) == 0
+
+
+@pytest.mark.parametrize(
+    ("verdict", "facts", "without_lookup", "with_lookup"),
+    [
+        ("NO_EFFECT", "can_wait_out_lag is_dead_end", "FAIL", "FAIL"),
+        ("NO_EFFECT", "can_wait_out_rate_limit is_last", "FAIL", "FAIL"),
+        ("REFUSED", "can_wait_out_lag", "REPEAT", "DROP"),
+        ("REFUSED", "can_wait_out_lag is_last", "DROP", "DROP"),
+        ("REFUSED", "can_wait_out_lag is_dead_end is_retry", "DROP", "DROP"),
+        ("REFUSED", "is_retry", "LEAVE", "LOOK_ONLY"),
+        ("REFUSED", "is_retry is_last", "LEAVE", "LEAVE"),
+        ("IN_DOUBT", "can_wait_out_lag can_wait_out_rate_limit", "GO_ON", "GO_ON"),
+        ("IN_DOUBT", "is_last is_dead_end", "DROP", "DROP"),
+    ],
+)
+def test_the_reaction_to_a_failed_attempt(verdict, facts, without_lookup, with_lookup):
+    failed = FailedAttempt(AttemptVerdict[verdict], *(name in facts.split() for name in FailedAttempt._fields[1:]))
+    assert [reaction_to(failed, has_lookup=has).name for has in (False, True)] == [without_lookup, with_lookup]

@@ -1,0 +1,298 @@
+"""Which calls a plan undoes, in which order, and how long it waits for each. The facts are given, without a log."""
+
+from dataclasses import replace
+
+import pytest
+
+from epochfence.calls.rollback.plan import (
+    Gone,
+    KnownCall,
+    Listed,
+    Pending,
+    PlanFacts,
+    Scope,
+    ScopeKind,
+    UndoStep,
+    decide,
+    left_to_others,
+    replaced_steps,
+)
+from epochfence.calls.rollback.reports import Obstacle, WhyNotUndone
+from epochfence.calls.rollback.wait_limits import OuterCall, possibly_older, wait_limits_s
+from epochfence.clients.outcomes import Committed, Compensating, Failed, Kept
+from epochfence.protocol.conventions.holds import OPENER, Holder, Holds, Release
+from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
+from epochfence.protocol.conventions.relations import CLAIMS, KEY, LINEAGE, OUTER
+from epochfence.protocol.events import ToolCall
+from epochfence.protocol.vocabulary import Orphans, Policy
+
+DONE = Committed("", 1, 1, b"")
+ASKED = Failed("", 1, 1, b'{"asks":1}')
+KEPT = Kept("", 1, 2)
+HOLDER = Holder("h", "h@1")
+FORGOTTEN = Obstacle(WhyNotUndone.FORGOTTEN)
+PART_OF_K = Obstacle(WhyNotUndone.PART_OF_A_KEYED_CALL, "k")
+
+
+def call(call_id, state=DONE, *, has_undo=True, at_ms=0, **labels):
+    """A call with the lineage `call_id@1`."""
+    names = {"key": KEY, "outer": OUTER, "lineage": LINEAGE, "claims": CLAIMS}
+    terms = 1, Policy.COMPENSATE, Orphans.COMPENSATE, 8 if has_undo else 2
+    labels = {names[name]: value for name, value in labels.items()}
+    opening = ToolCall("", call_id, "book", b"", "", *terms, "", "", at_ms, labels)
+    return KnownCall(replace(state, call_id=call_id), opening)
+
+
+def facts_of(*calls, **facts):
+    """Unless `facts` say otherwise, the calls have no inner calls, and no undo has begun."""
+    usual = {
+        "calls": {found.call.call_id: found for found in calls},
+        "inner_calls": {found.lineage: [] for found in calls},
+        "is_closed": {found.lineage: False for found in calls},
+    }
+    return PlanFacts(**facts | {name: values | facts.get(name, {}) for name, values in usual.items()})
+
+
+def entries(**times_ms):
+    return [
+        Listed(call_id, "book", at_ms, number=number) for number, (call_id, at_ms) in enumerate(times_ms.items(), 1)
+    ]
+
+
+def repetition(call_id):
+    return Listed(call_id, belongs=lambda _: False)
+
+
+def rollback(**times_ms):
+    return Scope(ScopeKind.ROLLBACK, "rollback", entries(**times_ms))
+
+
+def one_call(call_id):
+    return Scope(ScopeKind.ONE_CALL, listed=[Listed(call_id)])
+
+
+def released(holder=OPENER, group="rollback", **fields):
+    return Holds(set(), last_release=Release(holder, group, is_last=True), **fields)
+
+
+def steps_of(scope, facts):
+    plan = decide(scope, facts)
+    assert plan.pending == Pending()
+    return {step.listed.call_id: step for step in plan.steps}
+
+
+def obstacles_of(scope, facts):
+    return {call_id: step.obstacle for call_id, step in steps_of(scope, facts).items()}
+
+
+@pytest.mark.parametrize("b_ms", [None, 5, 10, 30])
+def test_the_entries_of_a_ledger_keep_their_order_whatever_the_clocks_say(b_ms):
+    assert list(steps_of(rollback(a=10, b=b_ms, c=20), facts_of(*map(call, "abc")))) == list("cba")
+
+
+@pytest.mark.parametrize(("inner_ms", "order"), [(5, "ciba"), (10, "ciba"), (20, "ciba"), (21, "icba")])
+def test_an_inner_call_is_placed_by_its_time_but_always_goes_before_its_outer_call(inner_ms, order):
+    facts = facts_of(*map(call, "abci"), inner_calls={"b@1": entries(i=inner_ms)})
+    assert list(steps_of(rollback(a=10, b=10, c=20), facts)) == list(order)
+
+
+@pytest.mark.parametrize(
+    ("scope", "order"),
+    [
+        (rollback(o=1, i=2), (1, 2, "rollback")),
+        (rollback(i=1, o=2), (1, 1, "rollback")),
+        (rollback(o=1), (1, 1, "o@1")),
+        (rollback()._replace(listed=[Listed("o"), repetition("i")]), (1, 1, "o@1")),
+        (one_call("o"), (1, 1, "o@1")),
+        (Scope(ScopeKind.INNER_CALLS, "o@1"), (1, 1, "o@1")),
+    ],
+)
+def test_an_inner_call_knows_its_outer_call_and_its_entry(scope, order):
+    step = steps_of(scope, facts_of(call("o"), call("i", outer="o"), inner_calls={"o@1": entries(i=2)}))["i"]
+    assert (step.within, step.order) == ("o@1", order)
+
+
+@pytest.mark.parametrize(
+    ("inner", "obstacle"), [(Gone.FORGOTTEN, FORGOTTEN), (call("i", has_undo=False), Obstacle(WhyNotUndone.NO_UNDO))]
+)
+def test_an_inner_call_that_stays_and_is_listed_twice_keeps_its_outer_call(inner, obstacle):
+    facts = facts_of(call("o"), calls={"i": inner}, inner_calls={"o@1": entries(i=2)})
+    step = steps_of(rollback(o=1, i=2), facts)["i"]
+    assert (step.within, step.obstacle) == ("o@1", obstacle)
+
+
+@pytest.mark.parametrize(
+    ("was_shared", "orders"), [(False, [(1, 1, "k@1"), (1, 1, "rollback")]), (True, [(1, 0, "")] * 2)]
+)
+def test_no_order_is_promised_for_a_shared_call_and_its_inner_calls(was_shared, orders):
+    holds = {"k": released(was_shared=was_shared)}
+    facts = facts_of(call("k", key="k"), call("i"), inner_calls={"k@1": entries(i=2)}, holds=holds)
+    assert [step.order for step in steps_of(rollback(k=1), facts).values()] == orders
+
+
+@pytest.mark.parametrize(
+    ("outer", "facts", "expected"),
+    [
+        (call("o", KEPT), {}, {"o": Obstacle(WhyNotUndone.KEPT_BY_A_PERSON)}),
+        (call("o", has_undo=False), {}, {"o": Obstacle(WhyNotUndone.NO_UNDO)}),
+        (call("o", Compensating("", 1, 2), has_undo=False), {}, {"i": None, "o": None}),
+        (call("o", ASKED), {}, {"i": None}),
+        (call("o", ASKED), {"continued_by": {"o@1": call("next")}}, {}),
+        (call("o", replace(ASKED, unsettled=True)), {}, {"i": None, "o": None}),
+        (call("o", lineage="first@1"), {}, {"o": None}),
+    ],
+)
+def test_the_state_of_an_outer_call_decides_about_its_inner_calls(outer, facts, expected):
+    assert (
+        obstacles_of(rollback(o=1), facts_of(outer, call("i"), inner_calls={"o@1": entries(i=2)}, **facts)) == expected
+    )
+
+
+@pytest.mark.parametrize(
+    ("scope", "facts", "expected"),
+    [
+        (rollback(i=1), {}, {"i": PART_OF_K}),
+        *((rollback(i=1), {"is_closed": {lineage: True}}, {"i": None}) for lineage in ("i@1", "o@1", "k@1")),
+        *((rollback(i=1)._replace(asking=[asking]), {}, {"i": None}) for asking in "ok"),
+        (rollback(i=1), {"calls": {"k": Gone.FORGOTTEN}}, {"i": FORGOTTEN}),
+        (one_call("i"), {"calls": {"k": Gone.FORGOTTEN}}, {"i": None}),
+        (rollback(i=1), {"calls": {"k": Gone.ABSENT}}, {"i": None}),
+        (rollback(i=1), {"calls": {"k": call("k", outer="o")}}, {"i": None}),
+        (rollback(i=1), {"calls": {"k": call("transaction/k", key="k")}}, {"i": None}),
+        (rollback(i=1), {"calls": {"k": call("k", ASKED, key="k")}}, {"i": None}),
+        (rollback(i=1), {"calls": {"i": call("i", ASKED, outer="k")}}, {}),
+        (
+            rollback(i=1),
+            {"calls": {"o": call("o", ASKED)}, "continued_by": {"o@1": call("k", key="k")}},
+            {"i": PART_OF_K},
+        ),
+    ],
+)
+def test_a_keyed_call_keeps_the_calls_within_it_while_it_stands(scope, facts, expected):
+    nested = call("k", key="k"), call("o", outer="k"), call("i", outer="o")
+    assert obstacles_of(scope, facts_of(*nested, **facts)) == expected
+
+
+@pytest.mark.parametrize(
+    ("scope", "facts", "pending"),
+    [
+        (rollback(i=1), {"calls": {"k": None}}, Pending(calls={"k": Listed("k")})),
+        (rollback(i=1), {"is_closed": {"k@1": None}}, Pending(ledgers_to_read={"k@1": None})),
+        (rollback(k=1, i=2), {"calls": {"k": None}}, Pending(calls={"k": Listed("k", "book", 1, number=1)})),
+        (rollback(i=1, k=2), {"calls": {"k": None}}, Pending(calls={"k": Listed("k", "book", 2, number=2)})),
+        (rollback()._replace(asking=["tool"]), {}, Pending(calls={"tool": Listed("tool")})),
+        (rollback(), {"last_released": None}, Pending(reads_last_released=True)),
+        (one_call("k"), {"holds": {"k": Holds()}}, Pending(override="k")),
+        (rollback(k=1), {"holds": {"k": Holds({OPENER, HOLDER})}}, Pending(releases={"k": [OPENER]})),
+    ],
+)
+def test_no_call_goes_before_its_facts_are_read(scope, facts, pending):
+    assert decide(scope, facts_of(call("k", key="k"), call("i", outer="k"), **facts)) == ([], pending)
+
+
+@pytest.mark.parametrize(
+    ("holder", "fact", "is_closed", "is_released"),
+    [
+        (HOLDER, call("h"), False, False),
+        (HOLDER, call("h"), None, False),
+        (HOLDER, call("h"), True, True),
+        (HOLDER, Gone.ABSENT, False, True),
+        (HOLDER, Gone.FORGOTTEN, False, False),
+        (HOLDER, Gone.FORGOTTEN, True, True),
+        (Holder("h"), call("h"), True, True),
+        (Holder("h"), Gone.FORGOTTEN, True, False),
+    ],
+)
+def test_any_plan_releases_a_hold_that_is_certainly_not_needed(holder, fact, is_closed, is_released):
+    facts = facts_of(call("k", key="k"), calls={"h": fact}, is_closed={"h@1": is_closed}, holds={"k": Holds({holder})})
+    assert decide(rollback(k=1), facts).pending.releases == ({"k": [holder]} if is_released else {})
+
+
+@pytest.mark.parametrize(("is_closed", "obstacle"), [(False, Obstacle(WhyNotUndone.HELD, "h")), (True, None)])
+def test_a_holder_keeps_a_call_unless_its_undo_has_begun(is_closed, obstacle):
+    holds = {"k": Holds({HOLDER, Holder("unread")})}
+    facts = facts_of(call("k", key="k"), call("h"), is_closed={"k@1": is_closed}, holds=holds)
+    assert obstacles_of(rollback(k=1), facts) == {"k": obstacle}
+
+
+@pytest.mark.parametrize(
+    ("scope", "state", "holds", "order"),
+    [
+        (rollback(a=1, h=3), DONE, released(), "hka"),
+        (rollback(h=3), DONE, released(HOLDER, "other"), "hk"),
+        (one_call("h"), DONE, released(HOLDER, "other"), "kh"),
+        (rollback(h=3), DONE, released(OPENER, "other"), "h"),
+        (rollback(h=3), DONE, Holds({HOLDER}, is_overridden=True), "h"),
+        (rollback(h=3), DONE, Holds({OPENER, Holder("unread")}), "h"),
+        (rollback(h=3), KEPT, Holds({HOLDER}), "h"),
+        (rollback(h=3), ASKED, Holds({HOLDER}), "h"),
+        (Scope(ScopeKind.INNER_CALLS, "h@1"), DONE, released(HOLDER, "h@1"), "k"),
+        (Scope(ScopeKind.INNER_CALLS, "h@1"), DONE, released(HOLDER, "other"), ""),
+    ],
+)
+def test_a_repeated_call_goes_only_with_the_plan_of_its_last_release(scope, state, holds, order):
+    calls = call("a"), call("h"), call("k", state, key="k", at_ms=2)
+    facts = facts_of(*calls, inner_calls={"h@1": [repetition("a"), repetition("k")]}, holds={"k": holds})
+    assert list(steps_of(scope, facts)) == list(order)
+
+
+@pytest.mark.parametrize(
+    ("found", "holds", "reasons"),
+    [
+        (call("k", key="k"), Holds({OPENER, HOLDER}), ["HELD_BY_ITS_OPENER"]),
+        (call("k", key="k"), Holds({HOLDER}), ["HELD"]),
+        (call("k", key="k"), Holds(is_overridden=True), []),
+        (call("k", key="k", has_undo=False), None, ["NO_UNDO"]),
+        (call("k", KEPT, key="k"), Holds(), ["KEPT_BY_A_PERSON"]),
+        (call("k", ASKED, key="k"), Holds(), []),
+        (call("k", KEPT), None, []),
+    ],
+)
+def test_a_repeated_call_that_stays_is_reported_once(found, holds, reasons):
+    facts = facts_of(found, inner_calls={"a@1": [repetition("k")], "b@1": [repetition("k")]}, holds={"k": holds})
+    assert [left.obstacle.reason.name for left in left_to_others([], facts)] == reasons
+    assert left_to_others([step_of(found)], facts) == []
+
+
+def test_replaced_calls_are_reported_once_and_newest_first():
+    scope = rollback()._replace(replaced=entries(a=1, b=2, c=3))
+    steps = replaced_steps(scope, [step_of(call("a")), UndoStep(Listed("b"), None, FORGOTTEN)])
+    assert [(step.listed.call_id, step.obstacle) for step in steps] == [("c", FORGOTTEN), ("a", FORGOTTEN)]
+
+
+OUTER_CALL = OuterCall(CallRef("o", 1), "o@1", is_continued=False)
+CLAIM = ClaimPosition(None)
+
+
+def step_of(found, within=None, obstacle=None):
+    return UndoStep(Listed(found.call.call_id), found, obstacle, within)
+
+
+@pytest.mark.parametrize(
+    ("is_continued", "steps", "older"),
+    [
+        (False, [step_of(call("a", claims="1"), "b@1"), step_of(call("b"), "o@1")], ""),
+        (True, [step_of(call("a", claims="1"), "b@1"), step_of(call("b"), "o@1")], "a"),
+        (False, [step_of(call("a", claims="1"), "q@1"), step_of(call("b", claims="1", lineage="q@1"), "o@1")], "a"),
+        (False, [step_of(call("a"), "b@1"), step_of(call("b"))], "ab"),
+        (False, [step_of(call("a"), "b@1"), step_of(call("b"), "a@1")], "ab"),
+        (False, [step_of(call("a"), obstacle=PART_OF_K)], ""),
+    ],
+)
+def test_only_shared_calls_and_claims_before_a_question_can_be_older_than_their_outer_call(is_continued, steps, older):
+    outer = OUTER_CALL._replace(is_continued=is_continued)
+    assert [found.call.call_id for found in possibly_older(outer, steps)] == list(older)
+
+
+@pytest.mark.parametrize(
+    ("claims", "limits_s"),
+    [
+        ({"inner": {}}, {"inner": 5, "shared": 5}),
+        ({"inner": {"held": CLAIM, "free": CLAIM}, "shared": {"free": CLAIM}}, {"inner": 0, "shared": 0}),
+        ({"inner": {"free": CLAIM}, "shared": {"held": CLAIM}}, {"inner": 5, "shared": 0}),
+        ({"inner": {"held": ClaimPosition(None, (OUTER_CALL.ref,)), "free": CLAIM}}, {}),
+    ],
+)
+def test_the_shortest_wait_for_an_older_call_also_limits_the_calls_around_it(claims, limits_s):
+    steps = [step_of(call("inner"), "shared@1"), step_of(call("shared"))]
+    assert wait_limits_s(OUTER_CALL, steps, ["held"], claims) == limits_s

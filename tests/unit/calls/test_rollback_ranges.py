@@ -1,0 +1,141 @@
+"""Which entries of a conversation a rollback covers, and when it joins an open one."""
+
+import asyncio
+import json
+from dataclasses import asdict, replace
+from types import SimpleNamespace
+
+import pytest
+
+from epochfence.calls import UnknownConversationError
+from epochfence.calls.call_log import Numbered
+from epochfence.calls.rollback.reused_ids import opening_among
+from epochfence.calls.rollback.rollbacks import RollbackRange, first_entries, of_conversation
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack, CallWaits, RollbackBegun, TurnMark
+from epochfence.protocol.conventions.relations import CONVERSATION
+from tests.support.logs.scripted_calls import HANGS, scenario
+
+
+def request(call_id, agent="", **fields):
+    return CallRequested(call_id, "book", agent, **fields)
+
+
+async def enter(replica, *entries):
+    for entry in entries:
+        await replica.calls.log.ledger(ledgers.conversation("trip")).append(entry)
+    return replica.calls._rollbacks
+
+
+def test_another_replica_reads_the_whole_range():
+    chosen = RollbackRange("trip", "a", 1, 5, 9, ("tool",), (2, 3))
+    assert RollbackRange.from_arguments(json.dumps(asdict(chosen)).encode()) == chosen
+    assert list(filter(chosen.covers, range(7))) == [2, 3, 6]
+
+
+@pytest.mark.parametrize(
+    ("call_id", "tool", "labels", "belongs"),
+    [
+        ("a", "book", {CONVERSATION: "trip"}, True),
+        ("a", "mail", {CONVERSATION: "trip"}, False),
+        ("step/a", "book", {CONVERSATION: "other"}, False),
+        ("step/a", "book", {}, True),
+        ("key/a", "book", {}, False),
+    ],
+)
+def test_an_entry_covers_only_a_call_that_its_conversation_has_opened(call_id, tool, labels, belongs):
+    listed = of_conversation(Numbered(1, 0, request(call_id)), "trip")
+    assert listed.belongs(SimpleNamespace(call_id=call_id, tool=tool, labels=labels)) is belongs
+
+
+def test_a_repeated_call_is_placed_by_the_entry_of_its_opening():
+    entries = [Numbered(number, number * 100, request("a")) for number in (1, 2, 3)]
+    assert first_entries([Numbered(0, 0, request("a", "other/")), *entries], "") == entries[:1]
+    assert opening_among(entries, 210, remembered_ms=100) == (entries[1], True)
+
+
+@scenario
+async def test_a_kept_call_keeps_its_reruns_and_all_their_inner_calls(fleet):
+    replica = await fleet.replica()
+    kept = request("a"), request("rerun", first_run="a"), request("i", outer="rerun"), request("j", outer="i")
+    rollbacks = await enter(replica, *kept, request("b"), request("foreign", "other/"), request("c"))
+    chosen = await rollbacks.choose("trip", "a")
+    await enter(replica, request("later"), CallTakenBack("c", "book", ""))
+    scope = await rollbacks.scope_of(chosen)
+    assert [(listed.call_id, listed.may_have_an_undo) for listed in scope.listed] == [("b", False), ("c", True)]
+
+
+@scenario
+async def test_the_conversation_of_another_agent_is_unknown(fleet):
+    replica = await fleet.replica()
+    await enter(replica, request("a", "other/"))
+    with pytest.raises(UnknownConversationError):
+        await replica.calls.rollback("trip")
+    assert (await replica.calls.rollback_after_turn("trip", None, ())).undone == []
+    assert fleet.states == {}
+
+
+@pytest.mark.parametrize(("between", "earlier"), [("bb", ["first", "second"]), ("a", ["second"])])
+@scenario
+async def test_the_notes_of_a_rollback_count_until_one_of_its_calls_is_repeated(fleet, between, earlier):
+    first, *later = (RollbackBegun(call_id, "") for call_id in ("first", "second", "own"))
+    rollbacks = await enter(await fleet.replica(), request("a"), first, *map(request, between), *later)
+    assert (await rollbacks.scope_of(await rollbacks.choose("trip", None), "own")).earlier_rollbacks == earlier
+
+
+@pytest.mark.parametrize(
+    ("first_supersedes", "between", "supersedes", "joins"),
+    [
+        (False, [], True, False),
+        (True, [], True, True),
+        (True, [TurnMark("turn", "", run="new")], True, False),
+        (True, [TurnMark("turn", "", run="new")], False, True),
+        (False, [CallWaits("book", "")], False, False),
+        (False, [request("b", "other/"), RollbackBegun("foreign", "other/")], False, True),
+    ],
+)
+@scenario
+async def test_an_open_rollback_is_joined_only_if_it_does_all_that_is_asked(
+    fleet, first_supersedes, between, supersedes, joins
+):
+    replica = await fleet.replica()
+    await replica.book("a")
+    fleet.undo.replies = [HANGS]
+    rollbacks = replica.calls._rollbacks
+    chosen = await rollbacks.choose("trip", None)
+    begun = await rollbacks.open(chosen, "rollback/1", supersedes=first_supersedes)
+    await enter(replica, *between)
+    assert await rollbacks.open_one_like(chosen, supersedes=supersedes) == (begun if joins else None)
+    assert await rollbacks.open_one_like(replace(chosen, asking=("tool",))) is None
+
+
+@scenario
+async def test_a_call_between_the_choice_and_the_rollback_is_undone_too(fleet):
+    replica = await fleet.replica()
+    await replica.book("a")
+    chosen = await replica.calls._rollbacks.choose("trip", None)
+    await replica.book("b")
+    await replica.calls._rollbacks.run(chosen)
+    assert fleet.released == ["b", "a"]
+
+
+@pytest.mark.parametrize(("log_age_s", "after", "is_complete"), [(59, None, True), (61, None, False), (61, "a", True)])
+@scenario(retention_ms=60_000)
+async def test_a_rollback_is_complete_unless_it_could_cover_forgotten_entries(fleet, log_age_s, after, is_complete):
+    replica = await fleet.replica()
+    await replica.book("first", conversation=None)
+    await asyncio.sleep(log_age_s)
+    for seat in "abc":
+        await replica.start(seat)
+    assert ((await replica.calls.rollback("trip", after=after)).complete_since is None) is is_complete
+
+
+@scenario(retention_ms=60_000)
+async def test_a_call_that_was_forgotten_before_the_rollback_is_logged_and_needs_no_operator(fleet):
+    replica = await fleet.replica()
+    await replica.book("a")
+    await asyncio.sleep(61)
+    assert len((await replica.calls.rollback("trip")).not_undone) == 1
+    await asyncio.sleep(10)
+    assert list(fleet.states.values()) == ["undone"]
+    assert fleet.count_lines("a rollback has left an effect")
