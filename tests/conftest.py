@@ -2,6 +2,7 @@
 
 import gc
 import logging
+import signal
 import subprocess
 import sys
 from collections.abc import Generator
@@ -16,6 +17,9 @@ from tests.support.runner import warm_start
 pytest_plugins = ["tests.support.runner.rotation", "tests.support.runner.timing"]
 
 gc.disable()
+
+# A shell that runs the tests in the background has them ignore Ctrl-C, and so would every process that they start.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Each run tries the same examples, and a busy machine fails none. `--hypothesis-profile=default` tries new ones.
 settings.register_profile("seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -1,6 +1,5 @@
 """The broker and the database that this suite runs on, and a sandbox of each for each test."""
 
-import signal
 from collections.abc import Iterator
 
 import pytest
@@ -9,9 +8,6 @@ from tests.support.servers import postgres as postgres_server
 from tests.support.servers.cluster import Cluster, forget, provide, unique_prefix
 from tests.support.servers.fenced import Fenced, fence
 from tests.support.servers.postgres import Postgres
-
-# A shell that runs the tests in the background has them ignore Ctrl-C, and so would every process that they start.
-signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="session")
