@@ -10,6 +10,7 @@ from epochfence.agents import NotDone, fenced, this_call
 from epochfence.agents.history.model_messages import is_about_given_up_call
 from epochfence.agents.history.rules import HEADING, about
 from epochfence.agents.loop import ToolLoop
+from epochfence.clients import NotCompensated
 from tests.support.logs.shop import scene
 
 MAY_RETRY = "You may retry it"
@@ -182,6 +183,22 @@ async def test_an_outer_call_may_be_retried_only_if_its_inner_calls_can_be_undon
 
     text = str(await shop.ask(await shop.open(rent, equip, tour), tour))
     assert (text.count(MAY_RETRY), text.count(FORBIDDEN), "503" in text) == (has_undo, not has_undo, True), text
+
+
+@scene
+async def test_an_outer_call_may_not_be_retried_if_an_inner_call_is_escalated(shop):
+    async def refuse(undo):
+        raise NotCompensated("by hand only")
+
+    rent = Depot(RuntimeError("503")).tool(undo=refuse)
+
+    @fenced(undo=nothing, timeout=3000)
+    async def tour() -> None:
+        await asyncio.gather(rent(), asyncio.sleep(1000), return_exceptions=True)
+        raise RuntimeError("503")
+
+    text = str(await shop.ask(await shop.open(rent, tour), tour))
+    assert (MAY_RETRY in text, FORBIDDEN in text) == (False, True), text
 
 
 @scene

@@ -17,6 +17,8 @@ from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.relations import CONVERSATION, order_of
 from epochfence.protocol.conventions.remarks import Why
+from epochfence.protocol.vocabulary import Outcome
+from tests.support.logs.builders import result
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -331,3 +333,15 @@ async def test_an_undo_by_id_is_announced_to_each_conversation_that_has_the_answ
     await replica.calls.undo("a")
     news = [await replica.calls.unseen(conversation, None, lambda _: False) for conversation in conversations]
     assert [len(unseen.taken_back) for unseen in news] == [1, 1, 1]
+
+
+@scenario
+async def test_a_late_refusal_of_the_first_try_does_not_spare_the_second_its_undo(fleet):
+    """A replica that takes no lease, such as one of 0.4.0, reports the refusal without knowing of the second try."""
+    await fleet.crash_in_call("a", replace(HANGS, lands=None), idempotent=True)
+    fleet.tool.replies = [replace(HANGS, lands=14)]
+    await (await fleet.replica(idempotent=True)).book("a")
+    (record,) = fleet.cluster.records()
+    fleet.cluster.append(replace(result(1, call_id="a", incarnation=record.incarnation), outcome=Outcome.FAILURE))
+    await asyncio.sleep(100)
+    assert (len(fleet.tool.times), fleet.released, fleet.seats) == (2, ["a"], [])
