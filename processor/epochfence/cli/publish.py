@@ -96,7 +96,7 @@ def publish(
         decisions=decisions,
         with_bodies=bodies,
     )
-    written = publisher.publish(settings, find_cluster(settings), options, StopFlag())
+    written = publisher.publish_topics(settings, find_cluster(settings), options, StopFlag())
     typer.echo(_summary(written))
 
 

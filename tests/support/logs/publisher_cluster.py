@@ -214,7 +214,7 @@ class PublisherCluster:
         self.is_stopping = False
         self._give_up_at_s = time.monotonic() + 60 if chosen.outcomes and chosen.decisions else None
         try:
-            return publisher.publish(settings, BOOTSTRAP, chosen, lambda: self.is_stopping)
+            return publisher.publish_topics(settings, BOOTSTRAP, chosen, lambda: self.is_stopping)
         finally:
             self._steps = None
             assert not self.open_clients

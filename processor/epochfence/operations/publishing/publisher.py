@@ -67,7 +67,12 @@ _TRY_AGAIN_S = 2.0
 _POLL_S = 0.1
 
 
-def publish(
+def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]) -> int:
+    """Like `publish_topics`, but returns the number of all records."""
+    return sum(publish_topics(settings, bootstrap, options, stopping).values())
+
+
+def publish_topics(
     settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]
 ) -> dict[str, int]:
     """Publish until `stopping` returns True, or without `follow` until all is written. Returns each topic's count.
