@@ -69,7 +69,9 @@ def test_each_topic_has_its_own_count(kafka, run, options, output):
 def test_the_options_reach_the_publisher(run, monkeypatch, tmp_path, options, expected):
     chosen = []
     monkeypatch.setenv("EPOCHFENCE_METRICS_ADDRESS", "127.0.0.1:9464")
-    monkeypatch.setattr(command.publisher, "publish", lambda *arguments: chosen.append(arguments[2]) or {"topic": 0})
+    monkeypatch.setattr(
+        command.publisher, "publish_topics", lambda *arguments: chosen.append(arguments[2]) or {"topic": 0}
+    )
     run(options)
     usual = PublisherOptions(state_folder=tmp_path / "epochfence/publish", metrics_address=None)
     assert chosen == [usual._replace(**expected)]
