@@ -48,10 +48,7 @@ def _is_configured() -> bool:
 def _write_to_logging(method: str, event: str, values: dict[str, Any]) -> None:
     """Give a line in the format logfmt to the standard library."""
     logger = logging.getLogger("epochfence")
-    if method == "exception":
-        level = logging.ERROR
-    else:
-        level = logging.getLevelNamesMapping()[method.upper()]
+    level = logging.ERROR if method == "exception" else logging.getLevelNamesMapping()[method.upper()]
     if logger.isEnabledFor(level):
         fields = {"event": event} | values | ({"exception": traceback.format_exc()} if method == "exception" else {})
         logger.log(level, " ".join(starmap(_field, fields.items())), stacklevel=3)

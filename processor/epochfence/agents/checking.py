@@ -44,10 +44,7 @@ class ToolFinding(NamedTuple):
     call_ids: list[str]
 
     def __str__(self) -> str:
-        if len(self.call_ids) == 1:
-            calls = "1 call"
-        else:
-            calls = f"{len(self.call_ids):,} calls"
+        calls = "1 call" if len(self.call_ids) == 1 else f"{len(self.call_ids):,} calls"
         return printable(f"{self.tool}: {self.why}, so {self.consequence} ({calls}, such as {self.call_ids[0]})")
 
 
@@ -68,10 +65,7 @@ class ToolCheck:
     def __str__(self) -> str:
         if self.log_is_empty:
             return _NO_CALLS
-        if self.calls == 1:
-            calls = "1 stored call"
-        else:
-            calls = f"{self.calls:,} stored calls"
+        calls = "1 stored call" if self.calls == 1 else f"{self.calls:,} stored calls"
         lines = [f"{calls} may still be undone."]
         lines += [f"problem: {finding}" for finding in self.problems]
         lines += [f"caution: {finding}" for finding in self.cautions]
@@ -173,10 +167,7 @@ def _summary(calls: list[_StoredCall]) -> ToolCheck:
             call_ids[call.tool, misfit].append(call.ref.call_id)
     check = ToolCheck(len(calls))
     for (tool, misfit), some in call_ids.items():
-        if misfit.reach in _STOPS_AN_UNDO:
-            findings = check.problems
-        else:
-            findings = check.cautions
+        findings = check.problems if misfit.reach in _STOPS_AN_UNDO else check.cautions
         findings.append(ToolFinding(tool, misfit.why, misfit.reach.value, some))
     return check
 

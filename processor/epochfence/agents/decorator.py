@@ -237,10 +237,7 @@ def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: st
         if function is None:
             continue
         must_be_function(function, option)
-        if isinstance(function, partial):
-            called = function.func
-        else:
-            called = function
+        called = function.func if isinstance(function, partial) else function
         called = inspect.unwrap(called if inspect.isroutine(called) else type(called).__call__)
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
             raise UsageError(f"{option} is a generator function, so a call of it would run nothing: remove its yield")

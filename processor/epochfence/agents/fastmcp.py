@@ -179,8 +179,5 @@ def _inside(outer: _ServedCall, server: object, call: ModelCall, may_come_again:
     if is_passed_on and not outer.is_inside:
         return call
     identity = CallIdentity(outer.call.identity().call_id, site, "inside", occurrence)
-    if may_come_again and not occurrence:
-        released = [call.identity()]
-    else:
-        released = []
+    released = [call.identity()] if may_come_again and not occurrence else []
     return replace(call, identity=lambda: identity, earlier=lambda: released)

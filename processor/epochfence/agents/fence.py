@@ -513,10 +513,7 @@ class Fence(WholeRuns):
 async def _connected(way: ConnectionArgument, stack: AsyncExitStack) -> Connection:
     if hasattr(way, "append"):
         return cast(Connection, way)
-    if isinstance(way, AbstractAsyncContextManager):
-        opening = way
-    else:
-        opening = connect(way)
+    opening = way if isinstance(way, AbstractAsyncContextManager) else connect(way)
     return await stack.enter_async_context(opening)
 
 

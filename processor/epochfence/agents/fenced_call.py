@@ -390,10 +390,7 @@ class FencedCall:
         ) as error:
             if isinstance(error, CallRefusedError) and error.reason is not Reason.OVERSIZED:
                 raise
-            if isinstance(error, _BeforeFailedError) and error.__cause__:
-                cause = error.__cause__
-            else:
-                cause = error
+            cause = error.__cause__ if isinstance(error, _BeforeFailedError) and error.__cause__ else error
             if cause is not error:
                 why = self._note_failure_of("its before=", cause)
             elif isinstance(error, CallRefusedError | TooLargeError):
@@ -550,10 +547,7 @@ class FencedCall:
         outcome = ended.outcome
         is_own = ended.run is not None
         self.warn_of_conflict()
-        if isinstance(outcome, Committed | Failed):
-            said = read(outcome.payload)
-        else:
-            said = {}
+        said = read(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
         if isinstance(outcome, Committed) or "refused" in said:
             if isinstance(outcome, Committed) and self._site is not None and self._site.step.repeats:
                 self._site.step.returned.add(what_of(self._given))

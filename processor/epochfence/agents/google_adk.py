@@ -521,8 +521,5 @@ def _contents_for(call: MissedCall, answer: Any) -> list[Content]:
 
 
 def _part_for(tool_call_id: str, name: str, answer: Any) -> Part:
-    if isinstance(answer, dict):
-        response = answer
-    else:
-        response = {"result": answer}
+    response = answer if isinstance(answer, dict) else {"result": answer}
     return Part(function_response=FunctionResponse(id=tool_call_id, name=name, response=response))

@@ -575,10 +575,7 @@ def _content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
     if _has_artifact(tool) and isinstance(content, list | tuple) and len(content) == 2:
         content, artifact = content
     if isinstance(content, Command):
-        if isinstance(content.update, Mapping):
-            updated = content.update.get("messages", ())
-        else:
-            updated = ()
+        updated = content.update.get("messages", ()) if isinstance(content.update, Mapping) else ()
         content = next((one for one in convert_to_messages(updated) if isinstance(one, ToolMessage)), "done")
     if isinstance(content, ToolMessage):
         content = content.content

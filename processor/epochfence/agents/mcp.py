@@ -134,10 +134,7 @@ class McpToolRequest:
         key, conversation = (_text_in(meta, field) for field in (MCP_KEY, MCP_CONVERSATION))
         self.may_come_again = key is not None
         user = get_access_token()
-        if user is None:
-            scope = "mcp"
-        else:
-            scope = f"mcp {user.client_id} {subject_of(user) or ''}"
+        scope = "mcp" if user is None else f"mcp {user.client_id} {subject_of(user) or ''}"
         self.identity = CallIdentity(scope, key or self._id_of(one), fence.in_log(name))
         self.conversation = conversation
         if conversation is not None and user is not None:

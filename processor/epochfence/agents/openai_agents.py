@@ -217,10 +217,7 @@ def _identity_of(context: ToolContext[Any], scope: Scope | None) -> CallIdentity
     if context.run_config is not None:
         group = context.run_config.group_id
     where: str | None
-    if scope:
-        where = scope(context)
-    else:
-        where = group or getattr(get_current_trace(), "group_id", None)
+    where = scope(context) if scope else group or getattr(get_current_trace(), "group_id", None)
     if not where:
         raise UsageError("name the conversation, which is the group_id: Runner.run(…, run_config=fenced_run(fence, …))")
     said = json.dumps([context.turn_input, context.tool_name, context.tool_arguments], sort_keys=True, default=repr)

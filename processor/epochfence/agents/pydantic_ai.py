@@ -609,10 +609,7 @@ async def _through_the_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     asked = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
     context = replace(ctx, tool_name=call.name, tool_call_id=call.tool_call_id, tool_call_approved=True)
     validated = ValidatedToolCall(asked, manager.tools[call.name], context, True, dict(call.arguments))
-    if isinstance(call.answer, dict | list):
-        answer = _as_returned(call.answer)
-    else:
-        answer = call.answer
+    answer = _as_returned(call.answer) if isinstance(call.answer, dict | list) else call.answer
     with recorded_answer.answering(call.tool, answer):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)
 

@@ -164,10 +164,7 @@ def read_records_at(history: PartitionHistory, topic: str, offsets: Iterable[int
     if not wanted:
         return
     earliest, end = history.bounds(topic)
-    if isinstance(history, SearchableHistory):
-        near = 1
-    else:
-        near = _NEAR
+    near = 1 if isinstance(history, SearchableHistory) else _NEAR
     runs: list[list[int]] = []
     for offset in sorted(offset for offset in wanted if earliest <= offset < end):
         if not runs or offset - runs[-1][1] > near:

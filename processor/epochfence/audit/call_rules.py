@@ -157,10 +157,7 @@ class CallRules:
 
     def _released(self, call: _DecidedCall, event: Result | Compensation, decision: Decision, report: Report) -> None:
         """Check that the answer is later than the decision that released it. This needs brokers with equal clocks."""
-        if isinstance(event, Result):
-            action = Action.CALL
-        else:
-            action = Action.COMPENSATE
+        action = Action.CALL if isinstance(event, Result) else Action.COMPENSATE
         release = call.release
         answered_ms = decision.input.timestamp_ms
         if release is None and call.release_unknown:

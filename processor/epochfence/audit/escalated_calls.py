@@ -35,10 +35,7 @@ class NewDecisions:
         topic = self._archive.facts.decisions_topic
         for number, position in self.positions.items():
             history = self._archive.partition(number)
-            if isinstance(history, LiveHistory):
-                end = history.stable_end(topic)
-            else:
-                end = history.bounds(topic)[1]
+            end = history.stable_end(topic) if isinstance(history, LiveHistory) else history.bounds(topic)[1]
             if position < end:
                 for decided in read_decisions_in(self._archive, number, Bounds(position, end)):
                     yield decided.decision

@@ -65,10 +65,7 @@ def export(
             f"there is no partition {asked.partition}: there are {', '.join(map(str, archive.partitions))}"
         )
     TimeRange(asked.since_ms, asked.until_ms).checked()
-    if asked.partition is None:
-        numbers = list(archive.partitions)
-    else:
-        numbers = [asked.partition]
+    numbers = list(archive.partitions) if asked.partition is None else [asked.partition]
     lookup = _NotingLookup(archive.lookup, on_unknown_schema)
     try:
         _make_empty(directory)
@@ -276,14 +273,8 @@ class _PartitionExport:
     def _input_bounds(self, number: int, topic: str, to_the_end: bool) -> Bounds:
         """The offsets of an input that the decisions answer. `to_the_end` includes records without a decision."""
         earliest, end = self._history.bounds(topic)
-        if self._begins_after is None:
-            first = earliest
-        else:
-            first = max(earliest, self._begins_after.inputs[number].next_offset)
+        first = earliest if self._begins_after is None else max(earliest, self._begins_after.inputs[number].next_offset)
         first = min(first, end)
         if not to_the_end:
-            if self._last is None:
-                end = first
-            else:
-                end = max(first, min(end, self._last.inputs[number].next_offset))
+            end = first if self._last is None else max(first, min(end, self._last.inputs[number].next_offset))
         return Bounds(first, end)

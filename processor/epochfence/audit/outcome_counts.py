@@ -140,10 +140,7 @@ class Overview:
     def _take_success(self, decision: Decision) -> None:
         call_id = decision.call_id
         call = self._running.pop(call_id, None)
-        if call is None:
-            at_ms = decision.input.timestamp_ms
-        else:
-            at_ms = call.began_ms
+        at_ms = decision.input.timestamp_ms if call is None else call.began_ms
         tool = decision.tool or ("" if call is None else call.tool)
         self._done.append((call_id, tool, at_ms, None if len(call_id) <= _SHORT_ID_CHARACTERS else undo_id(call_id)))
         if len(self._done) >= _AT_ONCE:

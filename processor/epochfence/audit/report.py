@@ -655,10 +655,7 @@ class _Tally:
         followed = None
         if decision.call_seq:
             followed = self._follow(decided)
-        if followed is None:
-            call = CallName(self.number, decision.call_id)
-        else:
-            call = self._name(followed.view)
+        call = CallName(self.number, decision.call_id) if followed is None else self._name(followed.view)
         if decision.orphaned_effect:
             _note(self._orphans, call, decided)
         if self._undos.take(decision):
@@ -755,10 +752,7 @@ class _Tally:
             late.lateness.add(lateness_ms)
         before = self._late.get(call[1:3])
         if before is not None and before.latest_ms is not None:
-            if lateness_ms is None:
-                lateness_ms = before.latest_ms
-            else:
-                lateness_ms = max(before.latest_ms, lateness_ms)
+            lateness_ms = before.latest_ms if lateness_ms is None else max(before.latest_ms, lateness_ms)
         self._late[call[1:3]] = Late(call, 1 if before is None else before.times + 1, decision.seq, lateness_ms)
 
 

@@ -206,11 +206,5 @@ def require_known_tool(name: str, tools: Collection[str]) -> None:
     alike = get_close_matches(short, {function_name(tool).lower() for tool in tools}, n=3)
     near = [tool for tool in sorted(tools) if function_name(tool).lower() in alike or short in tool.lower()]
     named = ", ".join(printable(tool) for tool in (near or sorted(tools))[:_NAMED_TOOLS])
-    if near:
-        hint = f"Did you mean {named}?"
-    else:
-        if tools:
-            hint = f"It has {named}"
-        else:
-            hint = "It has no calls yet"
+    hint = f"Did you mean {named}?" if near else f"It has {named}" if tools else "It has no calls yet"
     raise UsageError(f"the log has no call of a tool {name!r:.100}. {hint}")

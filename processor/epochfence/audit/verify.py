@@ -372,10 +372,7 @@ def _without_checkpoint(end: WalkEnd, table: TableCheck, topic: str, proof: Proo
     if not table.readable:
         return  # already reported
     if end.seq:
-        if table.there:
-            why = "has no checkpoint"
-        else:
-            why = "was not exported, since the range ends before the log"
+        why = "has no checkpoint" if table.there else "was not exported, since the range ends before the log"
         proof.unverified.append(f"{topic}[{end.number}] {why}: it was not compared")
         proof.partly.add(FindingKind.TABLE)
     elif table.records:

@@ -127,10 +127,7 @@ class Change:
 
     def words(self) -> str:
         """The change in words."""
-        if self.call_id is None:
-            which = "every call"
-        else:
-            which = "the call"
+        which = "every call" if self.call_id is None else "the call"
         if self.policy is not None:
             return f"the policy of {which} is {self.policy}"
         if self.orphans is not None:
@@ -519,10 +516,7 @@ class _PartitionComparison:
         if isinstance(event, ToolCall):
             event = self._change.of_call(event, record.offset, self._computed.calls.get(event.call_id))
         asked = event, record.key, answered.call_id, answered.in_its_partition, at
-        if logged is None:
-            decision = self._computed.decide(*asked)
-        else:
-            decision = self._computed.decide_again(logged, *asked)
+        decision = self._computed.decide(*asked) if logged is None else self._computed.decide_again(logged, *asked)
         _count(self._found.computed, decision)
         return decision
 

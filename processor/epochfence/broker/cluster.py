@@ -41,10 +41,7 @@ def provide_cluster(settings: Settings, progress: Progress) -> Iterator[Provided
         except UsageError as error:  # Maven exists, but cannot get the jars
             no_local = str(error)
         else:
-            if was_running:
-                how = "the local broker, which ran already"
-            else:
-                how = "a local broker, started for this run"
+            how = "the local broker, which ran already" if was_running else "a local broker, started for this run"
             try:
                 refuse_without_user(settings, running)
                 yield ProvidedCluster(running.bootstrap_servers, f"{how} (pid {running.pid})")

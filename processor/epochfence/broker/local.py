@@ -77,10 +77,7 @@ class LocalBroker:
             if running is None:
                 running = self._start(timeout_s, progress, secure)
             elif secure is not None and secure != (running.clients is not None):
-                if secure:
-                    runs = "without TLS and users"
-                else:
-                    runs = "with TLS and users"
+                runs = "without TLS and users" if secure else "with TLS and users"
                 raise UsageError(f"the broker in {self.directory} runs {runs}: `epochfence broker stop` first")
             else:
                 # The process that started it may have died before it was ready.
@@ -180,10 +177,7 @@ class LocalBroker:
     def _end_open_transactions(self, progress: Progress) -> None:
         state = self._files.read_state()
         assert state is not None, "it was written before the process was started"
-        if state.internal_port is None:
-            access = {}
-        else:
-            access = self._security.superuser_access()
+        access = {} if state.internal_port is None else self._security.superuser_access()
         access["bootstrap_servers"] = f"127.0.0.1:{state.port}"
         bootstrap_servers, options = self._files.own_access()
         config = {"bootstrap.servers": bootstrap_servers, **options, "logger": LIBRDKAFKA_LOGGER}
@@ -199,15 +193,9 @@ class LocalBroker:
         earlier = self._files.read_state()
         if secure is None:
             secure = earlier is not None and earlier.internal_port is not None
-        if earlier:
-            wanted = [earlier.port, earlier.controller_port, earlier.internal_port or 0]
-        else:
-            wanted = [0, 0, 0]
+        wanted = [earlier.port, earlier.controller_port, earlier.internal_port or 0] if earlier else [0, 0, 0]
         port, controller_port, internal_port = _free_ports(wanted)
-        if earlier:
-            cluster_id = earlier.cluster_id
-        else:
-            cluster_id = base64.urlsafe_b64encode(uuid.uuid4().bytes).decode()[:22]
+        cluster_id = earlier.cluster_id if earlier else base64.urlsafe_b64encode(uuid.uuid4().bytes).decode()[:22]
         state = BrokerState(port, controller_port, cluster_id, internal_port=internal_port if secure else None)
         self._files.write_state(state)
         # Java gets only paths within its working directory. So no path contains a comma (two data directories), a colon

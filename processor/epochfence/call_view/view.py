@@ -340,10 +340,7 @@ class CallView:
             self._take_report(decision)
         if not self._is_news(decision):
             return
-        if isinstance(event, Result):
-            payload = event.payload
-        else:
-            payload = decision.payload
+        payload = event.payload if isinstance(event, Result) else decision.payload
         self.tool_outcome = decision.outcome
         self.answered_at_ms = decision.input.timestamp_ms
         self.tool_error = None

@@ -32,10 +32,7 @@ class Bookmark:
         seen, *more = numbers.split("/")
         bookmark = cls(min(int(seen), head.count))
         for number in more:
-            if number.startswith("p"):
-                listed = bookmark.without_end
-            else:
-                listed = bookmark.untold
+            listed = bookmark.without_end if number.startswith("p") else bookmark.untold
             listed.append(min(int(number.removeprefix("p")), head.count))
         return bookmark
 

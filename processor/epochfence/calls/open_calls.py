@@ -166,10 +166,7 @@ class OpenCalls:
 
     def equal_calls_since(self, call_id: str, target: Target | None, since_ms: int) -> list[str]:
         """The calls that did not wait for a call's late answer. Its undo could remove their effects."""
-        if target is None:
-            opened = []
-        else:
-            opened = self._silent.get(target, [])
+        opened = [] if target is None else self._silent.get(target, [])
         return [later for opened_ms, later in opened if opened_ms > since_ms and later != call_id]
 
     def awaits_late_answer(self, tool: Tool, arguments: bytes) -> bool:

@@ -373,10 +373,7 @@ class CallRecovery(RecoveryPolicy):
         """
         call = self.live(run)
         if self._closing_ms is not None:
-            if self.is_made_here(run.call_id):
-                patience_ms = CLOSING_MS - 5_000
-            else:
-                patience_ms = _CLOSING_FOR_OTHERS_MS
+            patience_ms = CLOSING_MS - 5000 if self.is_made_here(run.call_id) else _CLOSING_FOR_OTHERS_MS
             if max(until_ms, needed_until_ms) > min(self._closing_ms + patience_ms, self._waits_until_ms):
                 self._left.add(run.call_id)
                 raise NoAnswer

@@ -200,10 +200,7 @@ class Resources:
         """
         loop = asyncio.get_running_loop()
         free_in_s = (free_at_ms - self._calls.now_ms()) / 1000
-        if free_in_s > 0:
-            look_until_s = min(until_s, loop.time() + free_in_s + 0.01)
-        else:
-            look_until_s = until_s
+        look_until_s = min(until_s, loop.time() + free_in_s + 0.01) if free_in_s > 0 else until_s
         async with aclosing(self._calls.states(call_id, look_until_s)) as states:
             async for state in states:
                 if await self._has_left(state, free_at_ms):

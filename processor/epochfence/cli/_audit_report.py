@@ -93,10 +93,7 @@ def report(
         more = {"rejected_inputs": rejections.to_json()} if rejections.groups else {}
         lines.json(json.dumps(made.to_json() | more, ensure_ascii=False).encode() + b"\n")
     else:
-        if from_dir is None:
-            source = log
-        else:
-            source = f"--from {shell_word(str(from_dir))}"
+        source = log if from_dir is None else f"--from {shell_word(str(from_dir))}"
         for warning in warnings:
             lines.text(to_copy(warning))
         for part in report_parts(made, source, log, calls=calls):

@@ -59,10 +59,7 @@ def timeline(
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
     history = read_timeline(archive, call_id, within)
     if history is None:
-        if within != ALL_TIME:
-            where = " in this range"
-        else:
-            where = " in the part of the log that is here"
+        where = " in this range" if within != ALL_TIME else " in the part of the log that is here"
         if reads_all(archive, call_id, within):
             where = ""
         raise EpochfenceError(

@@ -56,10 +56,7 @@ def verify(
     if partition is not None and partition not in archive.partitions:
         there = ", ".join(map(str, archive.partitions))
         raise UsageError(f"there is no partition {partition} to verify: there are {there}")
-    if partition is None:
-        numbers = list(archive.partitions)
-    else:
-        numbers = [partition]
+    numbers = list(archive.partitions) if partition is None else [partition]
     with _progress(len(numbers)) as progress:
         if workers > 1 and len(numbers) > 1:
             again = partial(_log_options.open_archive, bootstrap_servers, prefix, from_dir)
@@ -98,10 +95,7 @@ def report(proof: Proof, as_json: bool) -> None:
             f"the log does not contradict itself, but {', and '.join(faults)}. First place: {proof.findings[0]}"
         )
     if not proof.complete:
-        if proof.counts["decisions"]:
-            verdict = "nothing is wrong"
-        else:
-            verdict = _NOTHING
+        verdict = "nothing is wrong" if proof.counts["decisions"] else _NOTHING
         raise EpochfenceError(f"{verdict}, but a part could not be verified: {'; '.join(proof.unverified)}")
 
 

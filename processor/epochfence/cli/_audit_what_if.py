@@ -109,10 +109,7 @@ def _show(result: WhatIf | LastWriterWins, as_json: bool) -> None:
     if as_json:
         lines.json(json.dumps(result.to_json(), ensure_ascii=False).encode() + b"\n")
         return
-    if isinstance(result, LastWriterWins):
-        parts = last_writer_parts(result)
-    else:
-        parts = what_if_parts(result)
+    parts = last_writer_parts(result) if isinstance(result, LastWriterWins) else what_if_parts(result)
     for part in parts:
         if isinstance(part, str):
             lines.text(part)

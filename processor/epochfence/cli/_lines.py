@@ -140,10 +140,7 @@ def stacked(cells: Iterable[Cell], room: int) -> Iterator[Text]:
     cells = list(cells)
     lines = [Text()]
     # The columns up to the id contain no blanks, so one blank separates them.
-    if any(cell.yields for cell in cells):
-        between = " "
-    else:
-        between = "  "
+    between = " " if any(cell.yields for cell in cells) else "  "
     for cell in cells:
         if not cell.text.strip():
             continue

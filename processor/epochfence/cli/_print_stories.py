@@ -39,10 +39,7 @@ def fact_lines(story: Story, *, conversation: bool = True, whole: bool = False) 
     """The conversation, labels, arguments and answer. `whole`: longer bodies, the tool and the key too."""
     cells = _WHOLE_CELLS if whole else _LISTED_CELLS
     for name, value, kind in story_fields(story, whole=whole, conversation=conversation):
-        if kind is FieldKind.BODY:
-            text = cropped(as_text(value)[: cells + 1], cells)
-        else:
-            text = value
+        text = cropped(as_text(value)[: cells + 1], cells) if kind is FieldKind.BODY else value
         if text:
             yield _fact(name, text)
 

@@ -29,10 +29,7 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
         yield Text(f"  {'outcome':<13}").append(story.headline, STATE_STYLES[story.state])
         yield from (*fact_lines(story, whole=True), *step_lines(story), Text(""))
     last = timeline.standing
-    if last is None:
-        stands = "no record"
-    else:
-        stands = f"{last.status} in epoch {last.live_epoch}"
+    stands = "no record" if last is None else f"{last.status} in epoch {last.live_epoch}"
     unsettled = ""
     if last is not None and last.unsettled:
         unsettled = ", unsettled"
@@ -73,10 +70,7 @@ def _moment(row: MomentRow) -> Iterator[Text]:
         yield from _field("released", released(shown))
     if decision.status is not None:
         alarm = ", unsettled" if decision.unsettled else ""
-        if decision.unsettled:
-            style = UNSETTLED_STYLE
-        else:
-            style = STATUS_STYLES.get(Status(decision.status), "")
+        style = UNSETTLED_STYLE if decision.unsettled else STATUS_STYLES.get(Status(decision.status), "")
         yield from _field("then", f"{decision.status}, epoch {decision.live_epoch} live{alarm}", style)
 
 

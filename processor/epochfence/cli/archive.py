@@ -85,16 +85,10 @@ def archive(
             file = FileArchiver(path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock)
             stack.enter_context(closing(file))
             order = orders_to_processor(path, settings, file.parameters())
-            if apply:
-                done = file.run(order, now_ms, progress, without_bodies=without_bodies)
-            else:
-                done = file.plan(now_ms)
+            done = file.run(order, now_ms, progress, without_bodies=without_bodies) if apply else file.plan(now_ms)
         else:
             cluster = ClusterArchiver(settings, address, directory, older_than_ms)
-            if apply:
-                done = cluster.run(now_ms, progress, without_bodies=without_bodies)
-            else:
-                done = cluster.plan(now_ms)
+            done = cluster.run(now_ms, progress, without_bodies=without_bodies) if apply else cluster.plan(now_ms)
         for opened in journals:
             opened.erase_bodies(done.before_ms)
     lines = [*_summary(done, directory, is_applied=apply, without_bodies=without_bodies)]
@@ -111,10 +105,7 @@ def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodie
     else:
         yield f"--apply would archive {what}. The log forgets their calls and keys"
     if without_bodies:
-        if is_applied:
-            erased = "erased"
-        else:
-            erased = "it would erase for ever"
+        erased = "erased" if is_applied else "it would erase for ever"
         yield f"{erased} the arguments, answers, labels and error texts of all archived calls from before that time"
     if done.size_bytes is not None:
         yield f"the log had {done.size_bytes[0]:,} bytes, and has {done.size_bytes[1]:,}"

@@ -140,10 +140,7 @@ def _two_calls(settings: ExplorationSettings, steps: int | None, states: int, as
     if as_one_json:
         typer.echo(json.dumps({**asdict(result), "seconds": round(result.seconds, 3)}))
     else:
-        if result.complete:
-            end = "every state within the bounds"
-        else:
-            end = "cut off by a bound"
+        end = "every state within the bounds" if result.complete else "cut off by a bound"
         typer.echo(
             "\n".join(
                 (
@@ -163,10 +160,7 @@ def _seal(most: int, as_one_json: bool) -> NoReturn:
     if as_one_json:
         typer.echo(json.dumps(result._asdict()))
     else:
-        if result.complete:
-            end = "every order"
-        else:
-            end = "cut off by a bound"
+        end = "every order" if result.complete else "cut off by a bound"
         typer.echo(f"EXPLORE seal, orders={result.orders} races={result.races}: {end}")
         failed = [f"PROPERTY FAIL: {why} ({count} times)" for why, count in result.broken.items()]
         typer.echo("\n".join(failed) or "PROPERTY OK: readers act on exactly one decision for each input")

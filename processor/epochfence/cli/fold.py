@@ -73,10 +73,7 @@ def fold(
             print_json(write_decision(decision, decided=False))
             is_event = decision.reason is not Reason.UNDECODABLE
             if lines.wrong is not None:
-                if is_event:
-                    what = f"is rejected as {decision.reason}"
-                else:
-                    what = "is no event"
+                what = f"is rejected as {decision.reason}" if is_event else "is no event"
                 named = f"line {count + 1} (offset {count}) {what}: {lines.wrong}"
                 print(printable(named), file=sys.stderr)
             if not is_event:

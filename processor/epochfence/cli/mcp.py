@@ -340,10 +340,7 @@ def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
             values = {**one._asdict(), "calls": [call._asdict() for call in one.calls]}
             lines.json(json.dumps(values, ensure_ascii=False).encode() + b"\n")
             continue
-        if one.keeper_runs:
-            daemon = "its daemon runs"
-        else:
-            daemon = "no daemon runs"
+        daemon = "its daemon runs" if one.keeper_runs else "no daemon runs"
         lines.text(f"{printable(one.config)}: {daemon}, open calls: {len(one.calls)}")
         if one.why is not None:
             lines.text(f"  {printable(one.why)}")

@@ -42,10 +42,7 @@ def repair(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     repairer: Repairer | FileRepairer
-    if is_file(address):
-        repairer = FileRepairer(settings, path_of(address))
-    else:
-        repairer = Repairer(settings, address)
+    repairer = FileRepairer(settings, path_of(address)) if is_file(address) else Repairer(settings, address)
     if apply:
         _show(repairer.repair(partition, lambda line: typer.echo(line, err=True)), as_json, done=True)
         return

@@ -51,10 +51,7 @@ class PartitionProgress(Generic[Record]):
         if record.offset < self.position:
             # The last record before the position is a decision that counts. The next run must continue it.
             self._seal = Seal()
-        if glance is None:
-            sealed = [record]
-        else:
-            sealed = self._seal.take(record, glance.seq, glance.checkpoint)
+        sealed = [record] if glance is None else self._seal.take(record, glance.seq, glance.checkpoint)
         if self._seal.take_void():
             self._ends_with_void = True
         if sealed:

@@ -149,10 +149,7 @@ def warn_of_outcome(subject: str, tool: str, call_id: str, error: BaseException)
         log.warning(message, tool=tool, call_id=call_id, why=str(error))
         return f"no body: {error.given}"
     kind = type(error).__name__
-    if isinstance(error, MisplacedError):
-        details = {"why": str(error)}
-    else:
-        details = {}
+    details = {"why": str(error)} if isinstance(error, MisplacedError) else {}
     message = f"{subject} raised, so its outcome is unknown"
     log.warning(message, tool=tool, call_id=call_id, error=kind, **locate_error(error), **details)
     return f"{ERROR}{kind}"

@@ -335,10 +335,7 @@ class CallRun:
         3. With REPLAY, a decision may release a new CALL epoch. The planner whose event raised the epoch runs the tool.
            So only one planner runs it.
         """
-        if deadline_s is None:
-            until_s = permit.deadline_s
-        else:
-            until_s = deadline_s()
+        until_s = permit.deadline_s if deadline_s is None else deadline_s()
         is_fence_asked = False
         patience_s = self._answer_timeout_ms / 1000
         try:

@@ -96,10 +96,7 @@ class Pages:
         tool = query.get("tool", "").strip() or None
         state = state_named(outcome) if outcome else None
         wanted = Wanted(tool, state, bool(query.get("unanswered")), bool(query.get("finished")))
-        if since:
-            within = TimeRange(parse_time_ms(since))
-        else:
-            within = ALL_TIME
+        within = TimeRange(parse_time_ms(since)) if since else ALL_TIME
         if not text and wanted == Wanted() and not since:
             raise UsageError("give a text, or choose calls by tool, outcome or time")
         most = min(page_number(query) * PAGE_SIZE, _MAX_FOUND)

@@ -185,8 +185,5 @@ def _in_words(event: Event) -> tuple[str, str]:
     if isinstance(event, Compensation):
         return "compensator", f"answers {event.outcome} for epoch {event.epoch}"
     assert isinstance(event, Result)
-    if call.tool_is_slow:
-        said = "the late answer arrives:"
-    else:
-        said = "answers"
+    said = "the late answer arrives:" if call.tool_is_slow else "answers"
     return "tool", f"{said} {event.outcome} for epoch {event.epoch}"

@@ -85,10 +85,7 @@ class SceneJournal:
         with self._changed:
             if place not in self._decided:
                 self._decided.add(place)
-                if decision.verdict in (Verdict.COMMIT, Verdict.REJECT):
-                    tone = Tone.GOOD
-                else:
-                    tone = Tone.PLAIN
+                tone = Tone.GOOD if decision.verdict in (Verdict.COMMIT, Verdict.REJECT) else Tone.PLAIN
                 self._add(decision.call_id, "processor", _in_words(decision), place, tone)
 
     def _add(self, call_id: str, who: str, what: str, place: RecordPlace | None, tone: Tone) -> None:
@@ -127,10 +124,7 @@ def _in_words(decision: Decision) -> str:
         dispatch = decision.dispatch
         return f"{decision.verdict}: epoch {dispatch.epoch} is live, {dispatch.action} released"
     if decision.verdict is Verdict.COMMIT:
-        if decision.committed_by is CommittedBy.COMPENSATION:
-            by = "compensation"
-        else:
-            by = "result"
+        by = "compensation" if decision.committed_by is CommittedBy.COMPENSATION else "result"
         return f"COMMIT of epoch {decision.committed_epoch}, by the {by}"
     reason = ""
     if decision.reason is not Reason.NONE:

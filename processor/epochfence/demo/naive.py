@@ -249,10 +249,7 @@ class NaiveApplication(Participant):
     topics = ("results", "compensations")
 
     def handle(self, value: Any, place: RecordPlace) -> None:
-        if isinstance(value, Result):
-            record = ReservationState.HELD
-        else:
-            record = ReservationState.RELEASED
+        record = ReservationState.HELD if isinstance(value, Result) else ReservationState.RELEASED
         write(self.scene.journal, self.scene.world, value.call_id, record)
 
 

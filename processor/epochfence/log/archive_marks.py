@@ -63,10 +63,7 @@ def question(number: int, partition_count: int, now_ms: int, cut: Checkpoint | N
     """
     call_ids = (f"{_CALL_ID}{one}" for one in count())
     call_id = next(one for one in call_ids if partition_of(one.encode(), partition_count) == number)
-    if cut is None:
-        event_id = f"archive:{now_ms}"
-    else:
-        event_id = _CUT + encode_checkpoint(cut).hex()
+    event_id = f"archive:{now_ms}" if cut is None else _CUT + encode_checkpoint(cut).hex()
     return question_event(event_id, call_id, "archive", now_ms)
 
 

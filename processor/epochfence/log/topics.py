@@ -86,10 +86,7 @@ class TopicSpec(_TopicFilePart):
 
     def topic_config(self, replication: int) -> dict[str, str]:
         """The settings of this topic for Kafka, if each partition has `replication` copies."""
-        if replication == 1:
-            copies = self.min_insync_replicas.laptop
-        else:
-            copies = self.min_insync_replicas.cluster
+        copies = self.min_insync_replicas.laptop if replication == 1 else self.min_insync_replicas.cluster
         return {name: _kafka_text(value) for name, value in {**self.config, "min.insync.replicas": copies}.items()}
 
 

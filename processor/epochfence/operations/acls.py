@@ -191,10 +191,7 @@ def _rights_on_cluster(admin: AdminClient) -> set[AclBinding]:
 
 def _binding(grant: Grant) -> AclBinding:
     right = grant.right
-    if right.prefixed:
-        pattern = ResourcePatternType.PREFIXED
-    else:
-        pattern = ResourcePatternType.LITERAL
+    pattern = ResourcePatternType.PREFIXED if right.prefixed else ResourcePatternType.LITERAL
     operation = AclOperation[right.operation]
     kind = _KINDS[right.kind][0]
     return AclBinding(kind, right.name, pattern, grant.principal, "*", operation, AclPermissionType.ALLOW)

@@ -37,10 +37,7 @@ def alone_with(path: Path) -> Iterator[None]:
         lock = ProcessorLock.take(path)
     if lock is None:
         process = processor_at(path)
-        if process is None:
-            holder = "another command works on"
-        else:
-            holder = f"a processor (process {process}) decides on"
+        holder = "another command works on" if process is None else f"a processor (process {process}) decides on"
         raise UsageError(f"{holder} {path}: end the programs that use it first, and wait five seconds")
     try:
         yield

@@ -105,14 +105,8 @@ def _internal_topics(metadata: ClusterMetadata) -> Iterator[Diagnosis]:
 
 
 def _difference(difference: TopicDifference, prefix: str) -> Diagnosis:
-    if difference.what in TUNING:
-        harmless = Severity.NOTE
-    else:
-        harmless = Severity.WARNING
-    if difference.stops_processor(prefix):
-        severity = Severity.CRITICAL
-    else:
-        severity = harmless
+    harmless = Severity.NOTE if difference.what in TUNING else Severity.WARNING
+    severity = Severity.CRITICAL if difference.stops_processor(prefix) else harmless
     sentence = f"{difference.what} is {difference.actual}, should be {difference.expected}: {difference.remedy}"
     return Diagnosis(severity, DiagnosisKind.TOPIC, difference.topic, sentence)
 

@@ -155,10 +155,7 @@ def _report(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -
 
 def _waiting(waiting: list[_CallSummary], topic: str, now_ms: int) -> Diagnosis:
     oldest = min(waiting, key=lambda call: call.live_since_ms)
-    if len(waiting) > 1:
-        many = f"{len(waiting)} calls have"
-    else:
-        many = "a call has"
+    many = f"{len(waiting)} calls have" if len(waiting) > 1 else "a call has"
     sentence = (
         f"{many} been waiting for an undo for more than {WAITING_S:.0f} s. The oldest is "
         f"{printable(oldest.call_id)} of the tool {printable(oldest.tool)}, for "

@@ -51,16 +51,10 @@ def report(explored: Explored) -> list[str]:
     """The lines that `epochfence explore` prints."""
     settings = explored.settings
     found = explored.counterexample
-    if explored.complete:
-        end = "every state within the bounds"
-    else:
-        end = "cut off by a bound"
+    end = "every state within the bounds" if explored.complete else "cut off by a bound"
     if found is not None:
         end = "stopped at the counterexample"
-    if explored.seconds:
-        rate = round(explored.states / explored.seconds)
-    else:
-        rate = explored.states
+    rate = round(explored.states / explored.seconds) if explored.seconds else explored.states
     lines = [
         f"EXPLORE policy={settings.policy} orphans={settings.orphans} idempotent={str(settings.idempotent).lower()} "
         f"epochs={settings.epochs} duplicates={settings.duplicates} deliveries={settings.deliveries} "
@@ -71,10 +65,7 @@ def report(explored: Explored) -> list[str]:
     ]
     lines += _rows(explored)
     if found is None:
-        if settings.hostile:
-            held = ALWAYS[:WITH_HOSTILE]
-        else:
-            held = ALWAYS
+        held = ALWAYS[:WITH_HOSTILE] if settings.hostile else ALWAYS
         return lines + [f"PROPERTY OK: {text}" for text in held]
     lines.append(f"PROPERTY FAIL: {found.why}")
     return lines + [f"  {number}. {_line(step)}" for number, step in enumerate(found.steps, 1)]
@@ -191,10 +182,7 @@ def _arrows(step: CounterexampleStep) -> Sequence[str]:
     arrows = [f"{step.actor}->>processor: {_plain(step.what)}", f"Note over processor: {_plain(step.step.said)}"]
     dispatch = step.step.dispatch
     if dispatch is not None:
-        if dispatch.action == "CALL":
-            to = "gateway"
-        else:
-            to = "compensator"
+        to = "gateway" if dispatch.action == "CALL" else "compensator"
         arrows.append(f"processor-->>{to}: {dispatch.action}, epoch {dispatch.epoch}")
     return arrows
 

@@ -251,10 +251,7 @@ class _SimulatedWorld:
         name = f"tool-{call.tool_runs}"
         if execution.lost:
             return
-        if execution.fails:
-            outcome = Outcome.FAILURE
-        else:
-            outcome = Outcome.SUCCESS
+        outcome = Outcome.FAILURE if execution.fails else Outcome.SUCCESS
 
         def ran() -> None:
             if not execution.fails:
@@ -420,10 +417,7 @@ def measure(draws: Sequence[CallDraw], shape: Shape, approach: Approach, tool_ho
     if approach is Approach.LAST_WRITER:
         planner = _LastWriterPlanner(clock, world, shape)
     else:
-        if approach is Approach.REPLAY:
-            policy = Policy.REPLAY
-        else:
-            policy = Policy.COMPENSATE
+        policy = Policy.REPLAY if approach is Approach.REPLAY else Policy.COMPENSATE
         planner = _FencedPlanner(clock, world, shape, policy, approach is not Approach.WAIT)
     calls = [_SimulatedCall(number, draw, tool_honours_key) for number, draw in enumerate(draws)]
     for call in calls:

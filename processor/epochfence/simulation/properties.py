@@ -112,10 +112,7 @@ def _numbered(number: int, offset: int, decision: Decision) -> list[str]:
 def _step(lives: dict[str, _Life], event: Event | None, decision: Decision, max_body_bytes: int) -> list[str]:
     if event is None:
         rejected = decision.reason is Reason.UNDECODABLE
-        if rejected:
-            wrong = []
-        else:
-            wrong = ["a record that is no event did not get UNDECODABLE"]
+        wrong = [] if rejected else ["a record that is no event did not get UNDECODABLE"]
         return _about_no_record(None, None, decision) + wrong
     life = lives.get(event.call_id)
     if decision.call_seq == 0:
@@ -240,18 +237,12 @@ def _one_commit(life: _Life, event: Event, decision: Decision) -> str | None:
         return f"epoch {decision.committed_epoch} committed, and epoch {life.commit[0]} had committed already"
     if type(event) is Timeout or type(event) is ToolCall:
         return "an event that is not an answer committed"
-    if type(event) is Result:
-        by = CommittedBy.RESULT
-    else:
-        by = CommittedBy.COMPENSATION
+    by = CommittedBy.RESULT if type(event) is Result else CommittedBy.COMPENSATION
     if stated != (life.live_epoch, by, event.outcome, decision.seq) or decision.status is not Status.COMMITTED:
         return f"a COMMIT has {stated}, which is not the answer in the live epoch"
     if event.outcome not in (Outcome.SUCCESS, Outcome.FAILURE, Outcome.OK):
         return f"the outcome {event.outcome} committed"
-    if by is CommittedBy.RESULT:
-        action = Action.CALL
-    else:
-        action = Action.COMPENSATE
+    action = Action.CALL if by is CommittedBy.RESULT else Action.COMPENSATE
     if (action, life.live_epoch) not in life.dispatched:
         return f"a {by} committed in an epoch in which no {action} was dispatched"
     if by is CommittedBy.RESULT and decision.payload != event.payload:

@@ -282,10 +282,7 @@ class Slot:
     def _refuse_a_loss(self, last: ModelCheckpoint, next_input: int, named_seq: int) -> None:
         if not self.rules.refuse_a_loss:
             return
-        if self.rules.offsets_name_a_checkpoint:
-            is_lost = named_seq > last.seq
-        else:
-            is_lost = next_input > last.next_input
+        is_lost = named_seq > last.seq if self.rules.offsets_name_a_checkpoint else next_input > last.next_input
         if is_lost:
             raise RefusedError("decisions were lost")
 
@@ -324,10 +321,7 @@ class Slot:
                 writes["decisions" + number] = decisions
                 last = reached
             if number in tables and changed:
-                if self.rules.take_checkpoint_away:
-                    first = [("checkpoint", None)]
-                else:
-                    first = []
+                first = [("checkpoint", None)] if self.rules.take_checkpoint_away else []
                 rows = [(call, calls[call]) for call in sorted(changed)]
                 writes["table" + number] = [*first, *rows, ("checkpoint", last)]
                 changed = set()
@@ -346,14 +340,8 @@ class Slot:
         else:
             for partition in sorted(writes, key=lambda name: name[::-1], reverse=order == "down"):
                 records += [("add", [partition]), *(("write", (partition, value)) for value in writes[partition])]
-        if offsets in ("first", "both"):
-            first = commit_offsets
-        else:
-            first = []
-        if offsets in ("last", "both"):
-            last = commit_offsets
-        else:
-            last = []
+        first = commit_offsets if offsets in ("first", "both") else []
+        last = commit_offsets if offsets in ("last", "both") else []
         return [*first, *records, *last, ("end", "commit")]
 
     def do(self, step: str, what: Any) -> None:

@@ -173,10 +173,7 @@ class Race:
         chance = self.chance
         counts = counts or (chance.randrange(1, 4), chance.randrange(3))
         writes = slot.transaction(counts, chance.choice(("", "", "0", "01")) if tables is None else tables)
-        if self.rules.offsets_first_and_last:
-            offsets = "both"
-        else:
-            offsets = chance.choice(("first", "last"))
+        offsets = "both" if self.rules.offsets_first_and_last else chance.choice(("first", "last"))
         return slot.steps(writes, chance.choice(("up", "down", "together")), offsets)
 
     def _go_on(self, slot: Slot, steps: list[Any]) -> list[Any]:

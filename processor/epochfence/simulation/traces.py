@@ -360,10 +360,7 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
     except TextError as error:
         raise UsageError(f"{name}: line {len(lines) + 1} is {error}") from None
     trace = NamedTrace(name, "From a file.", tuple(lines))
-    if allow_undecodable:
-        wrong = []
-    else:
-        wrong = list(_no_events(trace.lines))
+    wrong = [] if allow_undecodable else list(_no_events(trace.lines))
     if wrong:
         number, why = wrong[0]
         more = ""

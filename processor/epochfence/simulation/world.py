@@ -73,10 +73,7 @@ class ExplorationSettings:
         REPORT is for final compensators; with it an execution may end without an answer. COMPENSATE is for all others.
         """
         final = self.orphans is Orphans.REPORT
-        if final:
-            left_out = {Promise.ANSWERED, Promise.ANSWERED_LAST}
-        else:
-            left_out = {Promise.FINAL}
+        left_out = {Promise.ANSWERED, Promise.ANSWERED_LAST} if final else {Promise.FINAL}
         left_out.add(Promise.STARTED_ONCE if self.runs_again else Promise.KEY_HONOURED)
         if final or not self.runs_again:
             # Each token has one execution, so its id cannot be wrong. With a final OK a late one only leads to a
@@ -244,10 +241,7 @@ def _is_refused(outside: Outside, call: Executions, settings: ExplorationSetting
 
 def _effect_lands(outside: Outside, epoch: int, settings: ExplorationSettings) -> Outside:
     one_effect = settings.keeps(Promise.KEY_HONOURED)
-    if one_effect:
-        effects = max(outside.effects, min(outside.effects + 1, 1))
-    else:
-        effects = outside.effects + 1
+    effects = max(outside.effects, min(outside.effects + 1, 1)) if one_effect else outside.effects + 1
     return _seen(outside._replace(effects=effects), epoch, settings)
 
 
@@ -270,10 +264,7 @@ def _ended(
     """An execution changes to the state `run`, and gets an answer if there are outcomes."""
     runs = (*call.runs[:number], run, *call.runs[number + 1 :])
     shared_id = settings is not None and settings.broken is Promise.EXECUTION_ID
-    if shared_id:
-        name = "x"
-    else:
-        name = f"x{call.epoch}.{number + 1}"
+    name = "x" if shared_id else f"x{call.epoch}.{number + 1}"
     answers = tuple(PendingAnswer(True, call.epoch, name, outcome) for outcome in outcomes)
     after = _with_call(outside, call._replace(runs=runs))
     said = ", ".join(outcomes)
@@ -303,10 +294,7 @@ def _compensator(
     before = outside._replace(compensations=compensations)
     name = f"c{key}"
     if key in outside.keys_done:
-        if settings.broken is Promise.IDEMPOTENT_SKIP:
-            skipped = f"{name}.{epoch}"
-        else:
-            skipped = name
+        skipped = f"{name}.{epoch}" if settings.broken is Promise.IDEMPOTENT_SKIP else name
         yield _compensated(f"skips key {key} in epoch {epoch}, it is done: OK", before, epoch, Outcome.OK, skipped)
         return
     undone = _undo(before, epoch, settings)

@@ -41,10 +41,7 @@ def cause_command(tool: str, cause_key: str, log_options: str) -> str:
 
 def command(verb: str, word: str, *options: str) -> str:
     """A command line with a sender's text as one word, which is safe to paste into a shell."""
-    if word.startswith("-"):
-        rest = [*options, "--", shell_word(word)]
-    else:
-        rest = [shell_word(word), *options]
+    rest = [*options, "--", shell_word(word)] if word.startswith("-") else [shell_word(word), *options]
     return " ".join(filter(None, ("epochfence", verb, *rest)))
 
 

@@ -137,10 +137,7 @@ def _how_finished(story: CallView) -> str:
     """How a fence got the answer of a call in doubt, for a group of calls. Empty if the call was never in doubt."""
     if story.finished_by is None:
         return ""
-    if story.state is State.DONE:
-        verb = "finished"
-    else:
-        verb = "kept"
+    verb = "finished" if story.state is State.DONE else "kept"
     return f"{verb} by the fence, with {_source_of_answer(story)}"
 
 
@@ -298,10 +295,7 @@ def _about_undo(story: CallView) -> str:
         return ""
     if story.refusal is not None:
         return _with_full_stop("The undo was refused", story.refusal)
-    if story.undo_failures == 1:
-        times = "once"
-    else:
-        times = f"{story.undo_failures:,} times"
+    times = "once" if story.undo_failures == 1 else f"{story.undo_failures:,} times"
     if story.state.is_open:
         return _with_full_stop(f"The undo has failed {times}", story.undo_error)
     return _with_full_stop(f"The undo failed {times}", story.undo_error)

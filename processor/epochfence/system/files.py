@@ -17,10 +17,7 @@ def replace_file(path: Path, text: str, *, private: bool = False, durable: bool 
     Any other file keeps the permissions that it had. A `durable` file also survives a loss of power.
     """
     beside = path.with_name(f".{path.name}.{os.urandom(4).hex()}.new")
-    if private:
-        mode = _ONLY_THE_OWNER
-    else:
-        mode = _AS_THE_UMASK_SAYS
+    mode = _ONLY_THE_OWNER if private else _AS_THE_UMASK_SAYS
     descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:

@@ -34,10 +34,7 @@ class TextError(ValueError):
 
 def decoded(text: bytes) -> str:
     """A whole text: UTF-8 with or without a byte order mark, or UTF-16 with one. Raises TextError."""
-    if text.startswith(_UTF_16_MARKS):
-        encoding = "utf-16"
-    else:
-        encoding = "utf-8-sig"
+    encoding = "utf-16" if text.startswith(_UTF_16_MARKS) else "utf-8-sig"
     try:
         found = text.decode(encoding)
     except UnicodeDecodeError as error:

@@ -128,10 +128,7 @@ class Step:
         """The slots of the step in the log of a fence. Raises UsageError if the step has no identity."""
         if fence not in self._slots:
             first = self._identity()
-            if first.ordinal:
-                first_id = replace(first, ordinal=0).call_id
-            else:
-                first_id = first.call_id
+            first_id = replace(first, ordinal=0).call_id if first.ordinal else first.call_id
 
             def slot_id(slot: int) -> str:
                 if slot:
@@ -390,10 +387,7 @@ def in_step(
 ) -> Iterator[None]:
     """The block of `fence.step`."""
     around = around_new_block()
-    if around is None:
-        first = identity
-    else:
-        first = around.salted(identity)
+    first = identity if around is None else around.salted(identity)
     site = _within(
         around,
         fence,
@@ -428,16 +422,10 @@ def of_model_call(fence: FenceInterface, call: ModelCall) -> CallSite:
         return None
 
     def beside() -> CallIdentity:
-        if around is None:
-            identity = call.identity()
-        else:
-            identity = around.salted(call.identity())
+        identity = call.identity() if around is None else around.salted(call.identity())
         return CallIdentity(identity.call_id, "beside", "inside")
 
-    if around is not None and outside:
-        inherited = around.conversation
-    else:
-        inherited = conversation
+    inherited = around.conversation if around is not None and outside else conversation
     step = Step(beside, repeats=False)
     site = _within(around, fence, step, inherited, asked=(*outside, RunningModelCall(call)), is_asked=True, blocks=())
     if outside:
@@ -485,10 +473,7 @@ def note_fatal(error: FenceAwayError | SupersededError) -> None:
 def tools_around(fence: FenceInterface) -> list[str]:
     """The call_ids of the fence's tools within which this is called."""
     site = current()
-    if site is None or site.outer is None or site.outer_fence is not fence:
-        chain = []
-    else:
-        chain = site.outer.chain
+    chain = [] if site is None or site.outer is None or site.outer_fence is not fence else site.outer.chain
     return [run.call_id for run in chain if kind_of(run.call_id) != TRANSACTION]
 
 

@@ -189,10 +189,7 @@ class TransactionBlock:
         calls = [f"{tool} ({call_id})" for call_id, tool in self._transaction.calls_with_effect.items()]
         if not calls and isinstance(ended.outcome, Compensated):
             return f"No call of {self._label} had an effect to undo."
-        if isinstance(ended.outcome, Compensated):
-            are = "have been"
-        else:
-            are = "are being"
+        are = "have been" if isinstance(ended.outcome, Compensated) else "are being"
         if len(calls) > _MOST_NAMED:
             calls[_MOST_NAMED:] = [f"and {len(calls) - _MOST_NAMED} more"]
         named = ""

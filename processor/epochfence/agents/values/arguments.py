@@ -267,8 +267,5 @@ class Given:
     def digest(self) -> str:
         """A short text that is the same in each try of the call."""
         digests = self.stored.digests
-        if ASKED in digests:
-            text = f"{digests[ASKED]} {digests.get(UNLOGGED)}"
-        else:
-            text = self.what
+        text = f"{digests[ASKED]} {digests.get(UNLOGGED)}" if ASKED in digests else self.what
         return sha256(text.encode()).hexdigest()[:32]

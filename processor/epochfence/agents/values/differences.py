@@ -97,10 +97,7 @@ def _of_dict(stored: dict[str, Any], form: dict[str, Any], value: Any, is_code_s
         yield Difference.REMOVED
     if form.keys() - stored.keys():
         yield Difference.ADDED
-    if isinstance(value, Mapping):
-        items = {str(key): item for key, item in value.items()}
-    else:
-        items = {}
+    items = {str(key): item for key, item in value.items()} if isinstance(value, Mapping) else {}
     for key in stored.keys() & form.keys():
         yield from differences(stored[key], form[key], items.get(key, _NO_VALUE), is_code_same=is_code_same)
 
@@ -108,10 +105,7 @@ def _of_dict(stored: dict[str, Any], form: dict[str, Any], value: Any, is_code_s
 def _of_fields(stored: dict[str, Any], form: dict[str, Any], value: Any) -> Iterator[Difference]:
     if stored.keys() - form.keys():
         yield Difference.REMOVED
-    if names_in_tuple(value):
-        parts = value._asdict()
-    else:
-        parts = parts_of(value) or {}
+    parts = value._asdict() if names_in_tuple(value) else parts_of(value) or {}
     computed = getattr(type(value), "model_computed_fields", {})
     for name in form.keys() - computed.keys():
         if name not in stored:

@@ -96,10 +96,7 @@ def packed(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
         form, shapes = _packed_parts({str(key): item for key, item in value.items()}, exact=exact)
         return form, {_INT_KEYS: shapes} if keys == {int} else {"dict": shapes} if shapes else None
     if _LISTS.get(kind.__name__) is kind:
-        if kind in (set, frozenset):
-            items = sorted(value, key=lambda item: as_bytes([packed(item)[0]]))
-        else:
-            items = value
+        items = sorted(value, key=lambda item: as_bytes([packed(item)[0]])) if kind in (set, frozenset) else value
         form, shapes = _packed_parts({str(number): item for number, item in enumerate(items)}, exact=exact)
         return list(form.values()), {kind.__name__: shapes} if shapes or kind is not list else None
     if exact and (of_class := _with_its_class(value)) is not None:
@@ -119,10 +116,7 @@ def _with_its_class(value: Any) -> tuple[Any, Shape] | None:
         return None, _LOST
     kind = type(value)
     parts: dict[str, Any] | None
-    if isinstance(value, Enum):
-        parts = {"value": value.value}
-    else:
-        parts = parts_of(value)
+    parts = {"value": value.value} if isinstance(value, Enum) else parts_of(value)
     if parts is None:
         return None
     excluded = {name for name, field in getattr(kind, "model_fields", {}).items() if field.exclude}
@@ -156,10 +150,7 @@ def _of_class(name: str, parts: dict[str, Any], near: Mapping[str, Any]) -> Any:
     added = declared.keys() - parts.keys()
     if any(declared[field].default is not None for field in added):
         raise ValueChangedError(f"today's code {Difference.ADDED.value}")
-    if is_model:
-        made = kind.model_construct()
-    else:
-        made = object.__new__(kind)
+    made = kind.model_construct() if is_model else object.__new__(kind)
     for field in declared:
         object.__setattr__(made, field, parts.get(field))
     if is_model:
@@ -180,10 +171,7 @@ def classes_by_place(shape: Shape, place: str = "") -> dict[str, str]:
     if not isinstance(shape, dict):
         return {}
     ((kind, shapes),) = shape.items()
-    if kind.startswith(_CLASS):
-        names = {place: kind.removeprefix(_CLASS)}
-    else:
-        names = {}
+    names = {place: kind.removeprefix(_CLASS)} if kind.startswith(_CLASS) else {}
     for part, inner in shapes.items():
         names |= classes_by_place(inner, f"{place}/{part}")
     return names

@@ -151,10 +151,7 @@ def sentence(decision: Decision) -> str:
 
 def released(dispatch: Dispatch) -> str:
     """The dispatch of a decision. The tool's name and the key come from the planner."""
-    if dispatch.arguments is None:
-        arguments = "no arguments"
-    else:
-        arguments = f"{len(dispatch.arguments)} B of arguments"
+    arguments = "no arguments" if dispatch.arguments is None else f"{len(dispatch.arguments)} B of arguments"
     runner = ""
     if dispatch.runner is not None:
         runner = f", to be run by {dispatch.runner}"
@@ -217,10 +214,7 @@ def alarm(
 
 def only_flagged(count: int) -> str:
     """How an operator can undo the effects of calls that cannot be compensated again."""
-    if count == 1:
-        those = "One of them was"
-    else:
-        those = f"{count:,} of them were"
+    those = "One of them was" if count == 1 else f"{count:,} of them were"
     return (
         f"{those} decided under rules 1, so no command can compensate them again: find the idempotency key in the "
         "call's timeline, and undo the effect by hand if it still exists"

@@ -105,10 +105,7 @@ def _lines(value: Any) -> list[str]:
     if _ONE_LINE_CHARACTERS < len(text) <= _BODY_CHARACTERS:
         with suppress(RecursionError):
             text = bodies.as_text(value, indent=2)
-    if len(text) > _BODY_CHARACTERS:
-        rest = ["… `epochfence audit timeline --json` has the rest"]
-    else:
-        rest = []
+    rest = ["… `epochfence audit timeline --json` has the rest"] if len(text) > _BODY_CHARACTERS else []
     return [*text[:_BODY_CHARACTERS].split("\n"), *rest]
 
 

@@ -92,14 +92,8 @@ def asked_for(within: TimeRange) -> str:
 
 def from_to(within: TimeRange) -> str:
     """A range as `SINCE to UNTIL`."""
-    if within.since_ms is None:
-        since = "the beginning"
-    else:
-        since = when(within.since_ms)
-    if within.until_ms is None:
-        until = "the end"
-    else:
-        until = when(within.until_ms)
+    since = "the beginning" if within.since_ms is None else when(within.since_ms)
+    until = "the end" if within.until_ms is None else when(within.until_ms)
     return f"{since} to {until}"
 
 
@@ -215,10 +209,7 @@ def _noted(call: Noted) -> list[str]:
 
 
 def _late(call: Late) -> list[str]:
-    if call.latest_ms is None:
-        latest = "not measured"
-    else:
-        latest = duration_words(call.latest_ms)
+    latest = "not measured" if call.latest_ms is None else duration_words(call.latest_ms)
     return [f"{call.times:,}", str(call.seq), latest]
 
 

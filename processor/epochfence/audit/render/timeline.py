@@ -127,10 +127,7 @@ def _rows(timeline: Timeline, places: dict[str, int]) -> Iterator[_DrawnRow]:
     for words in moment_rows(timeline):
         moment = words.moment
         y = top + 26
-        if moment.token == "none":
-            text = moment.said
-        else:
-            text = f"{moment.said} {moment.token}"
+        text = moment.said if moment.token == "none" else f"{moment.said} {moment.token}"
         style = "rejected" if words.is_rejected else "said"
         arrow = _arrow(style, places[moment.speaker], middle, y, text, crossed=words.is_rejected)
         box_style = _BOX_STYLES.get(moment.decision.verdict, "box")

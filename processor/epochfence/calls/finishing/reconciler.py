@@ -74,10 +74,7 @@ class Reconciler:
                 has_started=start is not None,
                 has_inner_calls=has_inner_calls,
             )
-            if start is None:
-                with_before = effect
-            else:
-                with_before = replace(effect, before=start.before)
+            with_before = effect if start is None else replace(effect, before=start.before)
             await self._take_step(self._lookups.added_to(doubt), reading, with_before)
 
     async def _take_step(self, doubt: Doubt, reading: Reading, effect: Effect) -> None:

@@ -256,10 +256,7 @@ class _JournalConnection:
     def _refuse_lost_file(self) -> None:
         """Raise JournalError if the file that this process has used is gone, or must not be used here any more."""
         if not self.is_in_place():
-            if Path(self._path).exists():
-                how = "replaced"
-            else:
-                how = "deleted or moved"
+            how = "replaced" if Path(self._path).exists() else "deleted or moved"
             raise JournalError(f"the journal {self._path} was {how} while it was in use: put it back")
         if inode_of(self._path) in abandoned:
             raise JournalError(

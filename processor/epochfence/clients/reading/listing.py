@@ -85,10 +85,7 @@ def list_decisions(
     key = None if call_id is None else key_of(call_id)
     with open_topic(settings, bootstrap, DECISIONS, stop=stop, notify=notify) as log:
         numbers = _partitions(log, key, partition)
-        if from_now:
-            spans = log.from_now(numbers)
-        else:
-            spans = log.all_of(numbers)
+        spans = log.from_now(numbers) if from_now else log.all_of(numbers)
         for number, (first, end) in spans.items():
             spans[number] = Span(min(max(first, (start or {}).get(number, 0)), end), end)
         position = position or ReaderPosition()

@@ -207,18 +207,12 @@ class Execution:
         """The framework's answer. Raises the tool's question, or NotDone."""
         assert self._call is not None
         self._call.warn_of_conflict()
-        if isinstance(ended.outcome, Committed | Failed):
-            said = read(ended.outcome.payload)
-        else:
-            said = {}
+        said = read(ended.outcome.payload) if isinstance(ended.outcome, Committed | Failed) else {}
         if "answer" in said or "returned" in said:
             if "answer" in said:
                 return said["answer"]
             return json_form(said["returned"], said.get("shape"))
-        if ended.run is None:
-            cause = rebuilt_error(said, self.tool.no_effect)
-        else:
-            cause = self.error
+        cause = rebuilt_error(said, self.tool.no_effect) if ended.run is None else self.error
         if "asks" in said and cause is not None:
             raise cause
         raise self._call.failure(ended, cause) from cause

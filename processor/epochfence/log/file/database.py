@@ -456,10 +456,7 @@ class LogFile:
                 try:
                     loan = Loan.of_bytes(more[0])
                     event = self._records.value_at(INPUT_TOPICS[_CALLS], number, loan.offset)
-                    if event is None:
-                        value = b""
-                    else:
-                        value = loan.restored(value, event)
+                    value = b"" if event is None else loan.restored(value, event)
                 except struct.error:
                     value = b""
         return offset, timestamp_ms, key, value
@@ -514,10 +511,7 @@ def errors_named(path: Path) -> Iterator[None]:
     except sqlite3.OperationalError as error:
         raise _operational(path, error) from None
     except sqlite3.DatabaseError as error:
-        if "not a database" in str(error):
-            what = "is no log"
-        else:
-            what = f"is damaged ({error})"
+        what = "is no log" if "not a database" in str(error) else f"is damaged ({error})"
         kind: type[EpochfenceError] = UsageError if "not a database" in str(error) else LogError
         raise kind(f"{path} {what}: name another file, or restore this one from a copy") from None
 

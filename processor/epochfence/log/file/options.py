@@ -22,10 +22,7 @@ class ProcessorOptions(NamedTuple):
     @classmethod
     def of(cls, settings: "Settings") -> "ProcessorOptions":
         """The options from a program's settings. A file has its table on the disk, so its default memory is long."""
-        if "retention_ms" in settings.model_fields_set:
-            retention_ms = settings.retention_ms
-        else:
-            retention_ms = UNTIL_ARCHIVED_MS
+        retention_ms = settings.retention_ms if "retention_ms" in settings.model_fields_set else UNTIL_ARCHIVED_MS
         parameters = Parameters(retention_ms, settings.max_body_bytes, settings.rules_version)
         address = ""
         if "metrics_address" in settings.model_fields_set:

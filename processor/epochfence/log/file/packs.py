@@ -129,10 +129,7 @@ def unpacked(
         loan_at = at
         start = at + _LOAN.size if has_loan else at
         middle = start + key_bytes if key_bytes > 0 else start
-        if value_bytes > 0:
-            at = middle + value_bytes
-        else:
-            at = middle
+        at = middle + value_bytes if value_bytes > 0 else middle
         if only is not None and offset != only:
             if offset > only:
                 return

@@ -144,10 +144,7 @@ class Records:
                 else:
                     pack, may_have = self._skip_from(topic, number, pack, end, wanted)
                     only = start if end == start + 1 else None
-                    if may_have:
-                        rows = self._in_pack(topic, number, pack, wanted.keys, only)
-                    else:
-                        rows = []
+                    rows = self._in_pack(topic, number, pack, wanted.keys, only) if may_have else []
                     in_range = rows[bisect_left(rows, start, key=_OFFSET) : bisect_left(rows, end, key=_OFFSET)]
                     start = pack.end
             if keys is None and parts is None:
@@ -182,10 +179,7 @@ class Records:
     def since(self, topic: str, number: int, timestamp_ms: int) -> int:
         """The offset of the first record at this time or later; otherwise the end."""
         with self.one_moment():
-            if self._has_packs and topic != "schemas":
-                column = "time_ms"
-            else:
-                column = "timestamp_ms"
+            column = "time_ms" if self._has_packs and topic != "schemas" else "timestamp_ms"
             loose = f'SELECT "offset" FROM "{topic}-{number}" WHERE "offset" >= ? AND {column} >= ? ORDER BY 1 LIMIT 1'
             offsets = [offset for (offset,) in self._db.execute(loose, (self.begin(topic, number), timestamp_ms))]
             if self._is_packed(topic):
@@ -262,10 +256,7 @@ class Records:
                     only = None
             is_part = keys is not None or only is not None
             lender: Callable[[Loan], bytes]
-            if is_part:
-                lender = partial(self.event_of, number)
-            else:
-                lender = self._lender(number)
+            lender = partial(self.event_of, number) if is_part else self._lender(number)
             try:
                 rows = list(packs.unpacked(self._plain(topic, number, pack), lender, keys, only))
             except (struct.error, IndexError):
@@ -283,10 +274,7 @@ class Records:
             if loan.input not in values:
                 topic = INPUT_TOPICS[loan.input]
                 pack = self._pack_after(topic, number, loan.offset)
-                if pack is None:
-                    rows = []
-                else:
-                    rows = self._in_pack(topic, number, pack)
+                rows = [] if pack is None else self._in_pack(topic, number, pack)
                 values[loan.input] = {row[0]: row[3] for row in rows}
             return values[loan.input].get(loan.offset) or self.event_of(number, loan)
 

@@ -118,18 +118,12 @@ class CommittedLog:
         are gone or cannot be read.
         """
         merge = TimeMerge(number for number, span in spans.items() if span.start < span.end)
-        if follow:
-            wanted = spans
-        else:
-            wanted = {number: span for number, span in spans.items() if span.start < span.end}
+        wanted = spans if follow else {number: span for number, span in spans.items() if span.start < span.end}
         self._reader.begin({number: span.start for number, span in wanted.items()})
         paused: set[int] = set()
         heard = time.monotonic()
         while (follow or merge.unfinished or merge.held) and not self._stop():
-            if follow or merge.unfinished:
-                messages = self._reader.take(_BATCH, _PATIENCE_S)
-            else:
-                messages = []
+            messages = self._reader.take(_BATCH, _PATIENCE_S) if follow or merge.unfinished else []
             for message in messages:
                 self._take(committed_record(message), spans, follow, merge)
             for number, end in self._reader.ends.items():

@@ -60,10 +60,7 @@ class TokenProvider:
             raise ClusterError(f"token_provider: {self._name} has raised {type(error).__name__}") from None
         match given:
             case [str(token), int(expires) | float(expires)] if token:
-                if expires > _IS_IN_MS:
-                    expires_s = expires / 1000
-                else:
-                    expires_s = float(expires)
+                expires_s = expires / 1000 if expires > _IS_IN_MS else float(expires)
                 if expires_s > time.time():
                     return token, expires_s
         raise AccessError(

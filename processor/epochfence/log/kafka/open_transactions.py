@@ -147,10 +147,7 @@ class TransactionWitness:
                 return []
             named = self._transactional_ids({producer.producer_id for _, producer in open_producers})
             wanted = {named[producer.producer_id] for _, producer in open_producers if producer.producer_id in named}
-            if wanted:
-                described = self._admin.describe_transactions(wanted)
-            else:
-                described = {}
+            described = self._admin.describe_transactions(wanted) if wanted else {}
             sees_all = self._may_see(f"{uuid.uuid4()}")
         except (self._error, OSError) as error:
             raise CannotAskError(_short(error)) from None
@@ -237,10 +234,7 @@ def _open(
     if transactional_id is not None:
         transaction = described.get(transactional_id)
     is_open = transaction is not None and place in transaction.topic_partitions
-    if transaction is not None and is_open:
-        since_ms = transaction.transaction_start_time_ms
-    else:
-        since_ms = producer.last_timestamp
+    since_ms = transaction.transaction_start_time_ms if transaction is not None and is_open else producer.last_timestamp
     # A coordinator describes only the last transaction of an id. The records may belong to an earlier one.
     is_last = is_open or (transaction is not None and 0 <= transaction.transaction_start_time_ms < since_ms)
     return OpenTransaction(

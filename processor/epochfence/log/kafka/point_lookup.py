@@ -296,10 +296,7 @@ class PointLookup:
         step = _NEAR
         while low < high:
             # Most calls are young. So go back in growing steps first, and then search by halves.
-            if step:
-                guess = max(low, high - step)
-            else:
-                guess = (low + high) // 2
+            guess = max(low, high - step) if step else (low + high) // 2
             progress = self._first_progress(later.partition, guess, later.offset)
             if progress is None or progress.tool_calls > incarnation:
                 high = guess

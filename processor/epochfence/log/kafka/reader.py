@@ -55,10 +55,7 @@ def raise_unless_passing(error: KafkaError, topic: str, partition: int | None, g
         return
     where = f"{topic}[{partition}]"
     of_group = error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED
-    if of_group:
-        needs = f"READ on the group {group}"
-    else:
-        needs = f"READ on the topic {topic}"
+    needs = f"READ on the group {group}" if of_group else f"READ on the topic {topic}"
     raised: EpochfenceError
     if error.code() in GONE:
         raised = LogError(f"{where}: records were deleted while they were read: {error.str()}")

@@ -43,10 +43,7 @@ class TopicNeeds:
         for name in settings.skip_topic_settings:
             if name not in known:
                 alike = get_close_matches(name, known, n=1)
-                if alike:
-                    advice = f"did you mean {alike[0]}?"
-                else:
-                    advice = f"the topics set {', '.join(known)}"
+                advice = f"did you mean {alike[0]}?" if alike else f"the topics set {', '.join(known)}"
                 raise UsageError(f"skip_topic_settings: no topic sets {name}; {advice}")
         return cls(settings.max_body_bytes, frozenset(settings.skip_topic_settings))
 

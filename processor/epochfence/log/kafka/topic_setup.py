@@ -178,10 +178,7 @@ def apply_topics(
     for name, spec in load_topic_specs().items():
         if name not in cluster.topics:
             copies = replication or cluster.default_replication(spec)
-            if name in CALL_TOPICS:
-                number = count
-            else:
-                number = spec.partitions
+            number = count if name in CALL_TOPICS else spec.partitions
             if create_topic(admin, topic_name(prefix, name), spec, number, copies, needs):
                 done.append(f"created {topic_name(prefix, name)}: partitions {number}, replication {copies}")
     wait_for_every_broker(admin, cluster.brokers, {topic_name(prefix, name): {} for name in load_topic_specs()})
@@ -403,10 +400,7 @@ def _replication_differences(cluster: _ClusterTopics, prefix: str, wanted: int |
         copies = cluster.replication(name)
         if copies == wanted or (wanted is None and copies >= least and copies != 2):
             continue
-        if wanted:
-            expected = str(wanted)
-        else:
-            expected = f"{max(least, 3) if copies == 2 else least} or more"
+        expected = str(wanted) if wanted else f"{max(least, 3) if copies == 2 else least} or more"
         differences.append(
             TopicDifference(
                 topic_name(prefix, name),
@@ -424,10 +418,7 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _ClusterTopics, 
     compared = TopicComparison()
     names = {topic_name(prefix, name): name for name in cluster.topics}
     resources = [ConfigResource(ResourceType.TOPIC, full_name) for full_name in names]
-    if resources:
-        described = admin.describe_configs(resources, request_timeout=ANSWER_TIMEOUT_S)
-    else:
-        described = {}
+    described = admin.describe_configs(resources, request_timeout=ANSWER_TIMEOUT_S) if resources else {}
     for resource, future in described.items():
         topic = resource.name
         shown = {}
@@ -445,10 +436,7 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _ClusterTopics, 
             elif needs.is_enough(spec, copies, setting, str(value)):
                 compared.good.setdefault(topic, {})[setting] = str(value)
             else:
-                if setting in needs.skipped:
-                    remedy = "ask the cluster's owner to set it"
-                else:
-                    remedy = _FIX
+                remedy = "ask the cluster's owner to set it" if setting in needs.skipped else _FIX
                 if setting == MESSAGE_LIMIT:
                     expected = str(needs.message_limit(spec.name))
                     remedy = f"{remedy}; or lower max_body_bytes"

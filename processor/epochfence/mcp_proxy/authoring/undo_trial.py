@@ -285,10 +285,7 @@ class Trial:
         given = server_state.single_values(values["arguments"])
         for value in server_state.single_values(from_answer):
             if server_state.names_an_old_thing(value, given, before, after):
-                if after == before:
-                    advice = "The call changed nothing"
-                else:
-                    advice = f"Undo this call of {self._name} yourself"
+                advice = "The call changed nothing" if after == before else f"Undo this call of {self._name} yourself"
                 raise WrongUndoError(
                     f"the undo is WRONG: {request.tool} would get {value!r}, which a reading showed before. "
                     f"It was not sent. {advice}"
