@@ -1,6 +1,9 @@
-"""epochfence: a fence in front of every tool call that has a durable effect.
+"""epochfence: fencing for AI agents' tool calls that have durable side effects.
 
-The names here are imported at their first use. `epochfence.public.PUBLIC_API` lists all public names.
+Calls are recorded in a log, so that one that times out is either undone or completed. For example, a booking that
+succeeds after its timeout is cancelled. Decorate tools with `fenced` and run them under a `Fence`.
+
+Exports are imported lazily. `epochfence.public.PUBLIC_API` lists the full public API.
 """
 
 from typing import TYPE_CHECKING

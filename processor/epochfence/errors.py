@@ -1,8 +1,8 @@
-"""The errors of this program. Their class says who can solve the problem.
+"""The exception hierarchy, and helpers that validate arguments.
 
-A mistake in a sender's event leads to a decision, never to an error. Each class has its exit code of the command line
-(docs/reference/cli.md). The message is for a user: it names the topic, partition and offset if there is one, and what
-to do next.
+Each `EpochfenceError` class has a CLI exit code (docs/reference/cli.md). Messages are written for users: they give the
+topic, partition and offset where relevant, and say what to do next. An invalid event in the log produces a rejection,
+never an exception.
 """
 
 import os
@@ -13,10 +13,10 @@ from typing import Any, ClassVar
 
 
 class PortableError(Exception):
-    """An exception that can be sent to another process, whatever arguments its `__init__` takes.
+    """An exception that survives pickling, whatever its `__init__` signature.
 
-    To unpickle an exception, Python calls its class with `args`. If the class makes its own text, that fails and breaks
-    a process pool. This class is restored from its parts instead.
+    By default, unpickling calls `cls(*args)`, which fails for a class that formats its own message, and breaks process
+    pools. This class bypasses `__init__` instead.
     """
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -24,67 +24,67 @@ class PortableError(Exception):
 
 
 def _put_together(kind: type[Exception], args: tuple[object, ...], found: dict[str, object]) -> Exception:
+    """Rebuild a pickled exception. Existing pickles refer to this function by name."""
     error = kind.__new__(kind, *args)
     error.__dict__.update(found)
     return error
 
 
 class EpochfenceError(PortableError):
-    """An error with a message of one line for a user."""
+    """Base class for errors with a one-line, user-facing message."""
 
     exit_code: ClassVar[int] = 1
 
 
 class UsageError(EpochfenceError):
-    """The caller made a mistake: a wrong option, setting, topic or file."""
+    """An invalid option, setting, topic or file."""
 
     exit_code: ClassVar[int] = 2
 
 
 class MisplacedError(UsageError):
-    """A client is used in a place where it would wait for itself for ever. The text contains no user data."""
+    """A client was called from a context in which it would deadlock. The message contains no user data."""
 
 
 class AccessError(UsageError):
-    """The cluster refuses the user or the request. The message names the setting or the missing permission."""
+    """Authentication or authorization failed. The message names the setting or the missing permission."""
 
 
 class PlatformError(UsageError, ImportError):
-    """A part of epochfence is imported on a system on which it cannot work."""
+    """The imported module does not support this operating system."""
 
 
 class ClusterError(EpochfenceError):
-    """The cluster does not answer, or its answer to a request was lost."""
+    """The cluster is unavailable, or its response was lost."""
 
     exit_code: ClassVar[int] = 3
 
 
 class LogError(EpochfenceError):
-    """The log contradicts itself, or is not the log that was decided before. Nothing was written."""
+    """The log is inconsistent, or is not the one that was processed before. Nothing was written."""
 
     exit_code: ClassVar[int] = 4
 
 
 class TableFaultError(LogError):
-    """Only `epoch-table` is wrong. It can be built again."""
+    """Only the `epoch-table` cache is corrupt. It can be rebuilt."""
 
 
 class FencedError(EpochfenceError):
-    """Another process has the slot or the partitions of this one, so this one must end."""
+    """Another process took over this processor's slot or partitions, so this one must exit."""
 
     exit_code: ClassVar[int] = 5
 
 
 class StoreError(EpochfenceError):
-    """The processor's store on the disk failed. No data is lost, because the next start fills it again."""
+    """The processor's on-disk store failed. No data is lost, because it is rebuilt at the next start."""
 
     exit_code: ClassVar[int] = 3
 
 
 @contextmanager
 def starting_a_thread() -> Iterator[None]:
-    """Wrap this around a call that may start a thread. Raises ClusterError if the system gives none, because a later
-    try can work."""
+    """Convert a failure to start a thread into ClusterError, since a retry may succeed."""
     try:
         yield
     except RuntimeError as error:
@@ -94,10 +94,9 @@ def starting_a_thread() -> Iterator[None]:
 
 
 def install_command(extra_name: str) -> str:
-    """The command that installs the packages of an extra.
+    """Return the pip command that installs an extra's dependencies.
 
-    It names these packages and not epochfence, because epochfence is on no package index. So it works whether
-    epochfence came from a folder, a wheel or a git address.
+    It lists them directly, because epochfence is on no package index and may come from a directory, a wheel or git.
     """
     from importlib.metadata import PackageNotFoundError, requires  # slow to import
 
@@ -120,7 +119,7 @@ def require_posix() -> None:
 
 @contextmanager
 def extra(name: str) -> Iterator[None]:
-    """Wrap this around imports that need the extra `name`. Its error names the command that installs the packages."""
+    """Wrap imports of the optional extra `name`, adding the install command to a ModuleNotFoundError."""
     try:
         yield
     except ModuleNotFoundError as error:
@@ -133,7 +132,7 @@ _SHOWN = 60
 
 
 def must_be(*kinds: type, **given: object) -> None:
-    """Raise UsageError for a value of another type: `call_id is 12: it must be a str`."""
+    """Raise UsageError unless each value has one of the types. Example: `require_type(str, call_id=call_id)`."""
     for name, value in given.items():
         if not isinstance(value, kinds):
             asked = " or ".join(f"{'an' if kind.__name__[0] in 'aeiou' else 'a'} {kind.__name__}" for kind in kinds)
@@ -141,7 +140,7 @@ def must_be(*kinds: type, **given: object) -> None:
 
 
 def must_be_text(**given: object) -> None:
-    """Raise UsageError for a value that is no str, or that the log cannot store because it has half of a character."""
+    """Raise UsageError unless each value is a str without surrogates, which the log cannot store as UTF-8."""
     for name, value in given.items():
         if not isinstance(value, str):
             _refuse_value(name, value, "a str")
@@ -150,7 +149,6 @@ def must_be_text(**given: object) -> None:
 
 
 def must_be_function(function: object, name: str = "function") -> None:
-    """Raise UsageError if the value cannot be called."""
     if not callable(function):
         _refuse_value(name, function, "a function")
 

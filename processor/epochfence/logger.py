@@ -1,10 +1,9 @@
-"""Writes the program's own log. This is not the log of events and decisions.
+"""Diagnostic logging, as opposed to the event log.
 
-It goes to structlog if the program has configured it, otherwise to the standard library. Without configuration
-structlog prints to standard output. That could put a warning into the middle of a program's JSON.
+Messages go to structlog if the application has configured it, and otherwise to `logging`. Unconfigured, structlog
+prints to stdout, which could corrupt a program's JSON output.
 
-Log lines contain texts of senders, tools and brokers, and may go to a terminal. So these texts are made printable
-before any renderer gets them.
+Log values may contain untrusted text and end up in a terminal, so they are escaped before rendering.
 """
 
 import logging
@@ -24,15 +23,14 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 REPEAT_AFTER_S = 30.0
-"""The time between two lines about a failure that lasts."""
 
 _later: list[Callable[[], None]] = []
-"""Configures the logs before the first line. See `configure_logs_later`."""
+"""Callbacks from `configure_logs_lazily`, run when structlog is first loaded."""
 
 
 @cache
 def _structlog() -> "ModuleType":
-    """structlog, which takes half the time of a start to import. Most programs never log a line."""
+    """Import structlog on demand. It accounts for half of the startup time, and most runs log nothing."""
     import structlog
 
     while _later:
@@ -41,12 +39,12 @@ def _structlog() -> "ModuleType":
 
 
 def _is_configured() -> bool:
-    """A program that has not imported structlog has not configured it. The import would stop an event loop."""
+    """Return whether structlog is configured, avoiding a slow import that would block the event loop."""
     return bool(_later or "structlog" in sys.modules) and _structlog().is_configured()
 
 
 def _write_to_logging(method: str, event: str, values: dict[str, Any]) -> None:
-    """Give a line in the format logfmt to the standard library."""
+    """Write the event to the standard `logging` module, formatted as logfmt."""
     logger = logging.getLogger("epochfence")
     level = logging.ERROR if method == "exception" else logging.getLevelNamesMapping()[method.upper()]
     if logger.isEnabledFor(level):
@@ -66,7 +64,7 @@ def _field(key: str, value: object) -> str:
 
 
 class Log:
-    """A logger that checks at each event whether the program has configured structlog."""
+    """A structlog-style logger that chooses between structlog and `logging` on every call."""
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name.startswith("_"):
@@ -83,34 +81,33 @@ class Log:
 
 
 def _printable(value: Any) -> Any:
-    """Make text safe for a terminal. Renderers print the repr() of other values."""
+    """Escape strings and exceptions. Other values are left to the renderer, which prints their repr()."""
     if isinstance(value, str | BaseException):
         return printable(str(value))
     return value
 
 
 class PrintableLines(logging.Filter):
-    """A filter for loggers of the standard library that other programs use, such as librdkafka."""
+    """Escapes non-printable characters in the records of third-party loggers, such as librdkafka's."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Let the record pass with invisible characters escaped."""
         record.msg = printable(record.getMessage().rstrip("\n"))
         record.args = None
         return True
 
 
 class Throttle:
-    """Lets one line about a lasting failure pass in each interval."""
+    """Limits logging of a persistent failure to once per THROTTLE_INTERVAL_S."""
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        """Let the next line pass."""
+        """Allow the next message immediately."""
         self._passed_s = -math.inf
 
     def admit(self) -> bool:
-        """Count a line, and return whether it may be written."""
+        """Return whether a message may be logged now, and if so start a new interval."""
         if time.monotonic() - self._passed_s < REPEAT_AFTER_S:
             return False
         self._passed_s = time.monotonic()
@@ -121,7 +118,7 @@ CONNECTION_FAILURES = Throttle()
 
 
 def _demote_repeated_failure(record: logging.LogRecord) -> bool:
-    """Each client of librdkafka logs each failed connection. All but one in each interval become DEBUG lines."""
+    """Demote all but one connection failure per interval to DEBUG, as every librdkafka client logs every failure."""
     if not record.getMessage().startswith(("FAIL ", "REQTMOUT ")):
         return True
     if record.levelno >= logging.WARNING and CONNECTION_FAILURES.admit():
@@ -134,30 +131,25 @@ def _demote_repeated_failure(record: logging.LogRecord) -> bool:
 logging.getLogger("epochfence.librdkafka").addFilter(_demote_repeated_failure)
 
 
-# ---- the processor's own log ------------------------------------------------------------------------------------
-
-
 WARNING = logging.WARNING
 _SHOWN_LIBRDKAFKA = logging.ERROR
 """librdkafka reports each failed connection as an error. The processor logs the important ones itself."""
 
 
 class _StandardError:
-    """The standard error of the moment. The program may close or replace it, and logging still raises no error."""
+    """Writes to whatever `sys.stderr` currently is, and ignores errors if it was closed."""
 
     def write(self, text: str) -> None:
-        """Write the text, if standard error is open."""
         with suppress(AttributeError, ValueError, OSError):
             sys.stderr.write(text)
 
     def flush(self) -> None:
-        """Flush standard error, if it is open."""
         with suppress(AttributeError, ValueError, OSError):
             sys.stderr.flush()
 
 
 def configure_logs(level: int = logging.INFO, to: Any = None) -> None:
-    """Send structlog's events and librdkafka's serious errors to standard error."""
+    """Log JSON lines to `stream` (default: stderr), and restrict librdkafka's logging to errors."""
     structlog = _structlog()
     structlog.configure(
         processors=[
@@ -175,8 +167,7 @@ def configure_logs(level: int = logging.INFO, to: Any = None) -> None:
 
 
 def configure_logs_later(level: int, to: Any) -> None:
-    """Call `configure_logs` with these arguments before the first log line. A program that logs nothing saves the
-    import."""
+    """Defer `configure_logs` until the first message, so that a silent run never imports structlog."""
     if "structlog" in sys.modules:
         configure_logs(level, to)
     else:

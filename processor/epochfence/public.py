@@ -80,14 +80,13 @@ PUBLIC_API = {
     "epochfence.testing.adapter_scenes": "Ask Driver SCENES Script play",
     "epochfence.testing.plugin": "epochfence_cluster memory_cluster memory_fence unfenced_tools",
 }
-"""Module -> its public names, separated by white space. Members of a class are public unless they begin with `_`."""
+"""Each module's public names, separated by whitespace. Class members are public unless they start with `_`."""
 
 
 def import_when_used(package: str, names: Mapping[str, str]) -> tuple[Callable[[str], object], Callable[[], list[str]]]:
-    """Return the `__getattr__` and `__dir__` of a package that imports each public name at its first use.
+    """Return a module-level `__getattr__` and `__dir__` (PEP 562) that import a package's exports on first use.
 
-    `names` maps a module below the package to the names that it gives, separated by spaces. Any other name is
-    looked up as a module below the package.
+    `exports_by_module` maps submodules to space-separated names. Any other attribute is tried as a submodule.
     """
     homes = {name: module for module, some in names.items() for name in some.split()}
 

@@ -1,6 +1,6 @@
-"""Reads the settings from `epochfence.toml`, then `EPOCHFENCE_…` variables, then options. A later one wins.
+"""Load settings from `epochfence.toml`, `EPOCHFENCE_*` environment variables and explicit options.
 
-`EPOCHFENCE_CONFIG` names another file.
+Later sources in that list take precedence. Set `EPOCHFENCE_CONFIG` to use a different file.
 """
 
 import os
@@ -31,20 +31,20 @@ log = Log()
 SETTINGS_FILE = Path("epochfence.toml")
 _PREFIX = "EPOCHFENCE_"
 _NO_SETTINGS = re.compile(
-    # The places of the settings and the local broker, and variables for containers, the build and the tests.
+    # Paths of the settings file and the local broker, and variables for containers, builds and tests.
     r"CONFIG|BROKER_DIR|KAFKA_IMAGE|BASE_IMAGE|COMPILE|TEST_.*|REQUIRE_ALL_RINGS|RING_CLUSTER|KILL_(EVERY|ROUNDS)"
     r"|JAVA21_HOME|MCP_TOKEN|WEBHOOK|CONSOLE_TOKEN"
     # Kubernetes sets these for a service with a name like `epochfence…`.
     r"|(.*_)?SERVICE_(HOST|PORT.*)|(.*_)?PORT(_[0-9]+_.*)?"
 )
-"""Variables with this prefix that are not settings."""
+"""Known `EPOCHFENCE_*` variables that are not settings, and so cause no warning."""
 _PATHS = re.compile(r".*\.(location|keytab)")
-"""librdkafka's properties that name a file."""
+"""librdkafka properties whose values are file paths."""
 _ADDRESS = r"^$|^([^\s:\[\]/@]+|\[[0-9a-fA-F:.]+\]):[0-9]{1,5}$"
 
 
 _PLACES = ("bootstrap_servers", "log")
-"""The two settings that name a log."""
+"""Mutually exclusive: the event log is either on Kafka or in a file."""
 
 
 class Settings(BaseSettings):
@@ -95,7 +95,7 @@ class Settings(BaseSettings):
     """Topic settings that the cluster refuses or ignores, such as `segment.ms`. `topics` does not set them."""
     token_provider: str | None = Field(default=None, pattern=r"^[\w.]+:[\w.]+$")
     """`module:function` that returns a token for SASL OAUTHBEARER, such as one of Amazon MSK."""
-    kafka: dict[str, Any] = Field(default_factory=dict, repr=False)  # a password may be in it
+    kafka: dict[str, Any] = Field(default_factory=dict, repr=False)  # may contain a password
     """librdkafka properties for every client, such as TLS and SASL. Those that the protocol relies on are fixed."""
 
     @classmethod
@@ -107,7 +107,7 @@ class Settings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        # For this setting an empty variable has a meaning.
+        # Empty variables are normally ignored, but an empty metrics address turns the endpoint off.
         variable = _variable("metrics_address")
         is_empty = variable is not None and not os.environ[variable]
         nowhere = InitSettingsSource(settings_cls, {"metrics_address": ""} if is_empty else {})
@@ -123,8 +123,7 @@ class Settings(BaseSettings):
     @field_validator("*", mode="before")
     @classmethod
     def _as_it_was_meant(cls, value: Any, info: ValidationInfo) -> Any:
-        """Remove the quotes that `docker run --env-file` leaves around a value. Also refuse True as a number, because
-        pydantic takes it for 1."""
+        """Strip quotes left by `docker run --env-file`, and reject booleans that pydantic would coerce to int."""
         if isinstance(value, str) and len(value.strip()) > 1 and value.strip()[0] == value.strip()[-1] in "\"'":
             return value.strip()[1:-1]
         if isinstance(value, bool) and cls.model_fields[str(info.field_name)].annotation is int:
@@ -141,7 +140,7 @@ class Settings(BaseSettings):
     @field_validator("skip_topic_settings", mode="before")
     @classmethod
     def _with_commas(cls, value: Any) -> list[str]:
-        """A variable may have the names with commas. The `str` in the field's type lets it arrive here."""
+        """Accept a comma-separated string. The field's type includes `str` so that pydantic does not require JSON."""
         if isinstance(value, list | tuple):
             return list(map(str, value))
         return re.findall(r"[^\s,\"']+", str(value))
@@ -156,8 +155,7 @@ class Settings(BaseSettings):
     @field_validator("kafka", mode="before")
     @classmethod
     def _of_librdkafka(cls, value: Any) -> Any:
-        """Turn nested tables back into properties. TOML reads `security.protocol` without quotes as a table in a
-        table."""
+        """Flatten the tables that TOML creates for dotted keys like `security.protocol`, and expand `~`."""
         if not isinstance(value, Mapping):
             return value
         properties = dict(_flat(value))
@@ -168,8 +166,10 @@ class Settings(BaseSettings):
 
 
 def _other_place(given: Iterable[set[str]]) -> dict[str, None]:
-    """The setting to ignore, of the two that name a log. Options, variables and the file come in this order, and the
-    first that names a log decides. Raises UsageError if one of them names both."""
+    """Return an override that clears whichever of `bootstrap_servers` and `log` was not chosen.
+
+    The sources are in order of precedence, and the first to set either one chooses. Raise UsageError if it sets both.
+    """
     for named in given:
         if len(named) > 1:
             raise UsageError("bootstrap_servers names a cluster and log a file: give one of them")
@@ -187,7 +187,7 @@ def _flat(table: Mapping[str, Any], within: str = "") -> Iterator[tuple[str, Any
 
 
 def _in_file() -> dict[str, Any]:
-    """The values in the settings file, or none without a file. A UsageError names the file."""
+    """Parse the settings file. It may be missing, unless `EPOCHFENCE_CONFIG` names it."""
     path = _settings_file()
     if not os.environ.get(CONFIG_VARIABLE) and not os.path.lexists(path):
         return {}
@@ -204,15 +204,15 @@ def _settings_file() -> Path:
 
 
 def _variable(setting: str) -> str | None:
-    """The variable that gives a setting, in its original letters, or None."""
+    """Return the name of the setting's environment variable, matched case-insensitively, or None if it is unset."""
     return next((name for name in os.environ if name.lower() == f"{_PREFIX}{setting}".lower()), None)
 
 
 def load_settings(**options: Any) -> Settings:
-    """Load the settings. Options that are None count as not given.
+    """Load the settings. Options that are None are ignored.
 
-    A UsageError names the setting that is wrong, but not its value, which may be secret. Unknown variables are ignored,
-    and the log names them.
+    Raises UsageError for an invalid setting, without quoting its value, which may be secret. Unknown `EPOCHFENCE_*`
+    variables only cause a warning.
 
     Example:
 
@@ -229,7 +229,7 @@ def load_settings(**options: Any) -> Settings:
         return Settings(**given)
     except ValidationError as error:
         raise UsageError(_what_is_wrong(error, given)) from None
-    except ValueError:  # `kafka` is JSON in its variable
+    except ValueError:  # EPOCHFENCE_KAFKA is not valid JSON
         example = '{"security.protocol": "SSL"}'
         raise UsageError(f"{_variable('kafka')} cannot be read: it must be a JSON object, as {example}") from None
 
@@ -254,7 +254,7 @@ def _what_is_wrong(error: ValidationError, given: dict[str, Any]) -> str:
 
 
 def _where(setting: str, given: dict[str, Any]) -> str:
-    """The source of a setting: a variable or the file. Empty for an option, which is named by itself."""
+    """Return " in <variable or file>" for an error message, or "" for an explicit option."""
     if setting in given:
         return ""
     variable = _variable(setting)

@@ -1,6 +1,14 @@
-"""The protocol as pure functions: no clock, no randomness, no I/O, and no code of a library.
+"""The fencing protocol as pure functions: no clock, randomness or I/O.
 
-`admission` rejects events that must not reach a call. `fold` decides all others, and `ledgers` the requests to
-ledgers. `partition` keeps the records of one partition and forgets old ones. `invariants` checks each step. `seal` says
-which decisions count. The processor, the command line, the simulator and the audit all run this code.
+Every event gets one decision. Each call has a live epoch, and only a result from that epoch is accepted. For example, a
+ToolCall opens epoch 1, a Timeout fences it by starting epoch 2 and dispatching a compensation, and a late Result for
+epoch 1 is then rejected as stale.
+
+- `admission` rejects invalid events.
+- `fold` decides events about calls, and `ledgers` decides ledger requests.
+- `partition` holds one partition's records and expires old ones.
+- `invariants` checks each state transition.
+- `seal` tells readers which decisions are final.
+
+The processor, the CLI, the simulator and the audit all share this code.
 """

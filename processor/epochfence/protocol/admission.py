@@ -1,6 +1,7 @@
-"""Admission: the checks that an event must pass before the fold. The first one that fails gives the reason.
+"""Stateless validation of events, before they can affect a call.
 
-The checks run in the protocol's order. Before these checks no field of an event can be trusted.
+The processor calls `check_admission` on every untrusted input record. The first failing check determines the rejection
+reason, so their order is part of the protocol. Clients call `find_fault` to get a readable message for the same rules.
 """
 
 from collections.abc import Iterator
@@ -22,28 +23,26 @@ from epochfence.protocol.events import (
 from epochfence.protocol.vocabulary import RULES_VERSION, Policy, Reason
 
 UNTIL_ARCHIVED_MS: Final = 36_500 * 86_400_000
-"""The retention_ms of a log that forgets a call only when it is archived. The fold takes it like any other value."""
+"""The `retention_ms` (100 years) of a log whose calls expire only by archiving. The fold does not special-case it."""
 ARCHIVED_AFTER_MS: Final = 86_400_000
-"""Such a log remembers each call and ledger for at least this time."""
+"""Such a log still retains each call and ledger for at least this long."""
 
 
 class Parameters(NamedTuple):
-    """Parameters that an operator can set. The first two apply to whole transactions, and each checkpoint states
-    them."""
+    """Operator-configurable limits. The first two are fixed for a transaction and recorded in each checkpoint."""
 
     retention_ms: int = 86_400_000
     max_body_bytes: int = 262_144
     rules_version: int = RULES_VERSION
-    """A partition with older rules changes to this version. A partition with newer rules keeps them."""
+    """Partitions on older rules upgrade to this version. They never downgrade."""
 
 
 def refusal(
     event: Event | None, key: bytes | None, in_its_partition: bool, at: Input, parameters: Parameters
 ) -> Reason | None:
-    """The reason to reject the record, or None.
+    """Return the reason to reject the record, or None to admit it.
 
-    `event` is None if the bytes do not decode. `in_its_partition` says whether the record is in the partition that the
-    murmur2 hash of its key gives.
+    `event` is None if decoding failed. `is_correct_partition` says whether the key hashes to the record's partition.
     """
     if event is None:
         return Reason.UNDECODABLE
@@ -67,28 +66,30 @@ def _tool_call_refusal(event: ToolCall, at: Input, parameters: Parameters) -> Re
     ):
         return Reason.MALFORMED
     if event.policy is Policy.REPLAY and not event.idempotency_key:
-        return Reason.MALFORMED  # without a key of its own a replayed effect would happen twice
+        # Without an idempotency key, a replay would duplicate the effect.
+        return Reason.MALFORMED
     if event.arguments is not None and len(event.arguments) > parameters.max_body_bytes:
         return Reason.OVERSIZED
     if at.timestamp_ms - event.occurred_at_ms > parameters.retention_ms:
-        return Reason.EXPIRED  # its call may be forgotten, and must not open a second time
+        # This may be a duplicate of a call that has since expired, which must not be opened again.
+        return Reason.EXPIRED
     return None
 
 
 class Fault(NamedTuple):
-    """A fault of an event that does not depend on the state of its call."""
+    """A validation error that does not depend on the call's state."""
 
     reason: Reason
-    """The reason of the rejection: MALFORMED, OVERSIZED or EXPIRED."""
+    """MALFORMED, OVERSIZED or EXPIRED."""
     why: str
-    """The field, its value and the allowed values. It never contains arguments or payloads."""
+    """Names the field, its value and the allowed range. Never includes arguments or payloads."""
 
 
 def fault(event: Event, timestamp_ms: int, parameters: Parameters) -> Fault | None:
-    """The fault for which the processor will reject an event in any case, or None.
+    """Return the first fault for which the processor is certain to reject the event, or None.
 
-    A sender uses it to explain the mistake. `timestamp_ms` is the broker's. It applies the rules of `refusal` and of
-    `fold.ill_formed`, except for null values: a sender that writes null means it.
+    Mirrors `check_admission` and `fold.check_well_formed`, except that null values are assumed to be deliberate.
+    `timestamp_ms` is the broker timestamp.
     """
     return next(_faults(event, timestamp_ms, parameters), None)
 

@@ -1,4 +1,9 @@
-"""Decisions, dispatches and checkpoints. They have the fields of schemas/decision.avsc and checkpoint.avsc."""
+"""The processor's output records: decisions, with their optional dispatches and checkpoints.
+
+The processor writes one `Decision` per input event. It gives the verdict and the call's resulting state. The classes
+mirror schemas/decision.avsc and checkpoint.avsc, which document every field. Constructors are written by hand so that
+mypyc compiles them.
+"""
 
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -24,8 +29,11 @@ from epochfence.protocol.vocabulary import (
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Dispatch:
-    """A call or a compensation that a decision releases. Send it only after the decision is committed. (incarnation,
-    epoch) is the fence token."""
+    """An instruction to run a tool or its compensation. Act on it only after its decision is committed.
+
+    `(incarnation, epoch)` is the fencing token, which the response must repeat. `evidence` is the payload of a rejected
+    or UNKNOWN result, which helps the compensator to find the effect.
+    """
 
     action: Action
     tool: str
@@ -70,7 +78,7 @@ class Dispatch:
 
 
 class InputPosition(NamedTuple):
-    """How far an input topic is decided. `next_offset` is the first record without a decision."""
+    """Progress in an input topic. `next_offset` is the first record not yet decided."""
 
     topic: str
     topic_id: str
@@ -78,7 +86,7 @@ class InputPosition(NamedTuple):
 
 
 class Chain(NamedTuple):
-    """Two running SHA-256 values of 32 bytes: one over the decisions, one over their inputs."""
+    """Two running SHA-256 hashes for tamper detection: one over the decisions, one over their inputs."""
 
     decisions: bytes
     inputs: bytes
@@ -88,17 +96,16 @@ _UNDER_RULES: Final = " under rules "
 
 
 def stated_topic_id(topic_id: str, rules_version: int) -> str:
-    """The id of `decisions` as a checkpoint states it.
+    """Return the id of the `decisions` topic as stored in a checkpoint, with the rules version appended.
 
-    Processors of release 0.1.0 ignore `rules_version` and would continue under rules 1. But they compare this id and
-    refuse a partition if it differs. So the id carries the version, and their message shows it.
+    This locks out 0.1.0 processors. They ignore `rules_version`, but refuse a partition whose topic id has changed.
     """
     return topic_id if rules_version == 1 else f"{topic_id}{_UNDER_RULES}{rules_version}"
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The state of a partition at the end of a transaction. Times are in ms, sizes in bytes."""
+    """A partition's state at the end of a transaction. `continues` is the previous checkpoint's `chain.decisions`."""
 
     seq: int
     inputs: tuple[InputPosition, ...]
@@ -111,7 +118,7 @@ class Checkpoint:
     continues: bytes | None = None
 
     def topic_ids(self, decisions_topic: str) -> dict[str, str]:
-        """The topic ids of the inputs and of `decisions`, by topic name."""
+        """Return the ids of the input topics and the decisions topic, by name."""
         ids = {position.topic: position.topic_id for position in self.inputs}
         return {**ids, decisions_topic: self.decisions_topic_id.partition(_UNDER_RULES)[0]}
 
@@ -119,8 +126,12 @@ class Checkpoint:
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Decision:
-    """The durable answer to one input record. After its creation only the last two fields change; they are for
-    information."""
+    """The processor's verdict on one input record, and the state of the call afterwards.
+
+    `seq` numbers the partition's decisions and `call_seq` the call's. `orphaned_effect` means that the event reported
+    an effect that no commit accounts for, and `unsettled` that such an effect still awaits compensation. Only
+    `decided_at_ms` and `checkpoint` are set after construction.
+    """
 
     seq: int
     call_id: str
@@ -210,10 +221,7 @@ class Decision:
 
     @property
     def is_question(self) -> bool:
-        """Whether the decision answers a question of `resume` or `resolve` about the state of a call.
-
-        A question is an operator's Timeout of epoch 1 with an incarnation that no call has. It changes nothing.
-        """
+        """Whether the event was a state query: a no-op operator Timeout for a nonexistent incarnation."""
         return (
             self.event is EventType.TIMEOUT
             and self.cause is Cause.OPERATOR
@@ -223,9 +231,9 @@ class Decision:
 
     @property
     def reports_effect(self) -> bool:
-        """Whether a late success was reported on a committed call with `orphans = REPORT`.
+        """Whether this flags a late success on a committed call with `orphans = REPORT`.
 
-        The effect may still exist, or the compensation has undone it already. Rules 1 only set the flag.
+        The earlier compensation may or may not have removed that effect. Always false under rules version 1.
         """
         return (
             self.orphaned_effect
@@ -247,8 +255,7 @@ Claims = tuple[EventType, int | None, Outcome | None, Cause | None, str | None]
 
 
 def _claims(event: Event) -> Claims:
-    """The fields (event, epoch, outcome, cause, execution_id) of an event. A field that the event does not have is
-    None."""
+    """Return `(event type, epoch, outcome, cause, execution_id)`, with None for fields that the event lacks."""
     if type(event) is ToolCall:
         return EventType.TOOL_CALL, None, None, None, None
     if type(event) is Timeout:
@@ -266,7 +273,7 @@ def about_record(
     orphaned_effect: bool,
     rules_version: int = RULES_VERSION,
 ) -> Decision:
-    """The decision about an event on a call record. It states the call after the event."""
+    """Build the decision for an event, from the call's record after the event was applied."""
     kind, epoch, outcome, cause, execution_id = _claims(event)
     payload = event.payload if verdict is Verdict.COMMIT and type(event) is Result else None
     return Decision(
@@ -309,8 +316,10 @@ def about_no_record(
     orphaned_effect: bool,
     rules_version: int = RULES_VERSION,
 ) -> Decision:
-    """A rejection that changes no call record: admission's, and rows 6 and 7. `event` is None if the bytes do not
-    decode."""
+    """Build a rejection that involves no call record: a failed admission check or an unknown call.
+
+    `event` is None if the input could not be decoded.
+    """
     kind, epoch, outcome, cause, execution_id = _NO_CLAIMS if event is None else _claims(event)
     return Decision(
         seq,

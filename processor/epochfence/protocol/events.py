@@ -1,7 +1,11 @@
-"""The four events. They have the fields of schemas/*.avsc, in the same order. The schemas explain each field.
+"""The processor's four input events. Their fields mirror schemas/*.avsc, which document them.
 
-Never change an event after its creation. (The classes are not frozen, because a frozen one takes three times as long to
-create, and the processor creates one for every record.)
+A `ToolCall` opens a call, and a `Result` reports what the tool did. A `Timeout` aborts the wait for that result, and a
+`Compensation` reports on the undo. Responses carry a fencing token: `incarnation`, the offset of the opening ToolCall,
+and `epoch`, a per-call counter.
+
+Treat events as immutable. They are not frozen only because that triples the cost of creating one, and their
+constructors are written by hand so that mypyc compiles them.
 """
 
 from dataclasses import dataclass, field
@@ -25,7 +29,7 @@ MAX_LABEL_BYTES: Final = 256
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Input:
-    """The record that holds an event: topic, partition, offset, the broker's timestamp in ms, and the event_id."""
+    """The origin of an event: its position in the log, its broker timestamp and its id."""
 
     topic: str
     partition: int
@@ -48,7 +52,7 @@ class Input:
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class ToolCall:
-    """A planner asks for a tool to run. Opens epoch 1."""
+    """A request to run a tool. Opens epoch 1."""
 
     event_id: str
     call_id: str
@@ -102,7 +106,7 @@ class ToolCall:
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Timeout:
-    """A request to end an epoch. `epoch` is the one to end; if it is None, the event is malformed."""
+    """A request to end `epoch`. The event is malformed if `epoch` is None."""
 
     event_id: str
     call_id: str
@@ -138,7 +142,7 @@ class Timeout:
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Result:
-    """A gateway's answer to a CALL dispatch. It repeats the fence token (incarnation, epoch) of the dispatch."""
+    """The outcome of running a tool, in response to a CALL dispatch."""
 
     event_id: str
     call_id: str
@@ -180,8 +184,7 @@ class Result:
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Compensation:
-    """A compensator's answer to a COMPENSATE dispatch. It repeats the fence token (incarnation, epoch) of the
-    dispatch."""
+    """The outcome of running an undo, in response to a COMPENSATE dispatch."""
 
     event_id: str
     call_id: str

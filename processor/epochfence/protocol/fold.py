@@ -1,24 +1,17 @@
-"""The fold: every transition of a call, in the order of the protocol's table.
+"""The call state machine: `fold` maps a call's record and an event to a new record and a decision.
 
-    fold(record | None, event, at, seq, max_body_bytes, rules_version) -> (record | None, decision)
+It is pure, does not modify its input, and returns a decision for every event instead of raising. `match_row` picks a
+row of the transition table `ROWS`, and the row's action updates a copy of the record. The table in docs/protocol.md is
+generated from `ROWS`.
 
-It gives one decision for every event on every record, and never an exception. It is pure: the same arguments give the
-same result, and the given record does not change.
+- The *live epoch* only increases. Incrementing it *fences* the call: responses for older epochs become stale.
+- An epoch's *kind* says who may respond: the tool (CALL) or the compensator (COMPENSATION). CALL never follows
+  COMPENSATION.
+- At most one epoch commits. Epochs started after the commit are *clean-ups*, which *settle* instead.
+- An *orphan* is a rejected Result that may have had an effect.
 
-A call has one *live epoch*, which never falls. Raising it is the *fence*: it makes every older epoch stale. The *kind*
-of an epoch says whose answers count: the tool's (CALL) or the compensator's (COMPENSATION). No CALL epoch follows a
-COMPENSATION epoch. At most one epoch commits, and only while it is live. An epoch that is raised after the commit is a
-*clean-up*: it can settle, but not commit.
-
-One step:
-
-1. `first_row` finds the first row of the table that fits. No other place compares epochs.
-2. The row changes a copy of the record. It gives verdict and reason, and says whether a rejected Result is an *orphan*,
-   which reports an effect that belongs to no commit.
-3. An orphan makes an open call suspected. On any other call it is flagged, and the call may become unsettled.
-4. If a second execution answers OK under one compensation key, the reason becomes DOUBLE_COMPENSATION.
-
-`ROWS` is the table. docs/protocol.md is made from it.
+Example: a booking opens (row 1), times out (17), and its undo finds nothing and commits (25). Then the booking succeeds
+late. That Result is stale (11) and an orphan, so with `orphans = COMPENSATE` a clean-up undoes it and settles (26).
 """
 
 from collections.abc import Callable
@@ -55,13 +48,17 @@ from epochfence.protocol.vocabulary import (
 )
 
 Ruling = tuple[Verdict, Reason, Dispatch | None]
-Answer = Ruling  # its name in the releases up to 0.2.0
+# Legacy alias (releases up to 0.2.0).
+Answer = Ruling
 Act = Callable[[CallRecord, Event, Input, int], Ruling]
-"""Changes the copy of the record. Arguments: record, event, at, max_body_bytes."""
+"""Called with `(record, event, origin, max_body_bytes)`. Modifies the record in place."""
 
 
 class Orphan(Enum):
-    """How a row treats a rejected Result that reports an effect. The value is the text in the table."""
+    """What a row does with an orphan: nothing, flag the decision only, or run `_handle_orphan`.
+
+    The values appear in the generated documentation.
+    """
 
     NO = ""
     FLAG = "*flag*"
@@ -70,9 +67,9 @@ class Orphan(Enum):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Row:
-    """One row of the table. `event`, `record` and `effect` are its texts, `verdict` and `reason` its decision.
+    """One transition. `event`, `record` and `effect` are text for the generated documentation.
 
-    A row without `act` rejects the event and leaves the state of the call as it is.
+    A row without an `action` rejects the event, except rows 1 and 5, for which `fold` creates the record.
     """
 
     number: int
@@ -85,11 +82,11 @@ class Row:
     act: Act | None = None
 
 
-# ---- the actions of the rows ------------------------------------------------------------------------------------
+# ---- Row actions -----------------------------------------------------------------------------------------------------
 
 
 def _raise(after: CallRecord, kind: Kind, at: Input) -> Dispatch:
-    """*Raise(kind)*: set the live epoch to live + 1 with this kind, and return its dispatch."""
+    """Start the next epoch and return its dispatch. The table calls this *Raise(kind)*."""
     after.live_epoch += 1
     after.live_since_ms = at.timestamp_ms
     after.kind = kind
@@ -101,8 +98,8 @@ def _raise(after: CallRecord, kind: Kind, at: Input) -> Dispatch:
     if after.key_first_epoch is None or (
         after.orphan_epoch is not None and after.orphan_epoch >= after.key_first_epoch
     ):
-        # This is the first key, or an orphan came after the current key was sent. Then the effect may be newer than the
-        # compensation under that key, so the new dispatch needs another key.
+        # This is the first compensation, or an orphan arrived after the current idempotency key was sent. Its effect
+        # may be newer than that undo, so use a new key that the compensator will not deduplicate.
         after.key_number += 1
         after.key_first_epoch = after.live_epoch
         after.first_ok_execution = None
@@ -153,7 +150,7 @@ def _commit(after: CallRecord, by: CommittedBy, outcome: Outcome) -> None:
 
 
 def _settle_orphans(after: CallRecord) -> None:
-    """Settle the orphans that came before the epoch of the accepted OK was raised, but no later one."""
+    """Clear `unsettled` if the accepted compensation started after the newest orphan arrived."""
     if after.orphan_epoch is None or after.live_epoch > after.orphan_epoch:
         after.unsettled = False
 
@@ -209,7 +206,7 @@ def _retry_compensation(after: CallRecord, event: Event, at: Input, max_body_byt
     return Verdict.FENCE, Reason.COMPENSATION_FAILED, _raise(after, Kind.COMPENSATION, at)
 
 
-# ---- the table --------------------------------------------------------------------------------------------------
+# ---- Transition table ------------------------------------------------------------------------------------------------
 
 _V, _R = Verdict, Reason
 _NONE: Final = "none"
@@ -263,11 +260,11 @@ ROWS: Final = (
     R15, R16, R17, R18, R19, R20, R21, R22, R23, R24, R25, R26, R27,
 )
 # fmt: on
-"""The table, in order. The first row that fits decides."""
+"""In order of precedence: the first matching row applies."""
 
 
 def first_row(record: CallRecord | None, event: Event, max_body_bytes: int) -> Row:
-    """The first row that fits. The tests stand in the order of the rows."""
+    """Return the first matching row. The conditions follow the table's order."""
     if type(event) is ToolCall:
         if record is None:
             return R1
@@ -279,13 +276,14 @@ def first_row(record: CallRecord | None, event: Event, max_body_bytes: int) -> R
         if type(event) is Timeout and event.epoch == 1 and event.incarnation is None:
             return R5
         return R7 if ill_formed(event, max_body_bytes) is None else R6
+    # Only a Timeout may omit the incarnation, and it then applies to the current one.
     if event.incarnation != record.incarnation and not (type(event) is Timeout and event.incarnation is None):
         return R8
     if ill_formed(event, max_body_bytes) is not None:
         return R9
     epoch = event.epoch
     assert epoch is not None, "an event without an epoch is ill-formed"
-    # The only place that compares epochs. After these two tests they are equal.
+    # This is the fence: from here on, the event belongs to the live epoch.
     if epoch > record.live_epoch:
         return R10
     if epoch < record.live_epoch:
@@ -317,6 +315,7 @@ def _result_row(record: CallRecord, event: Result) -> Row:
         return R20 if same else R21
     if event.outcome is Outcome.UNKNOWN:
         return R22
+    # A FAILURE does not rule out an effect from an earlier epoch or from an orphan.
     if event.outcome is Outcome.FAILURE and (event.epoch != 1 or record.suspected):
         return R22
     return R23
@@ -333,7 +332,7 @@ def _compensation_row(record: CallRecord, event: Compensation) -> Row:
 
 
 def ill_formed(event: Event, max_body_bytes: int) -> Reason | None:
-    """Why an event is ill-formed (MALFORMED or OVERSIZED), or None. Admission has already checked a ToolCall."""
+    """Return MALFORMED or OVERSIZED for an invalid event, otherwise None. ToolCalls were checked at admission."""
     if type(event) is ToolCall:
         return None
     if event.epoch is None or event.epoch < 1:
@@ -348,7 +347,7 @@ def ill_formed(event: Event, max_body_bytes: int) -> Reason | None:
 
 
 def _may_replay(record: CallRecord, cause: Cause) -> bool:
-    """Whether the next epoch sends the call again (row 16). One epoch must remain for its compensation."""
+    """Return whether the tool may run again. One further epoch must remain for its compensation."""
     return (
         record.policy is Policy.REPLAY
         and record.status is Status.INFLIGHT
@@ -357,7 +356,7 @@ def _may_replay(record: CallRecord, cause: Cause) -> bool:
     )
 
 
-# ---- orphans and double compensation ----------------------------------------------------------------------------
+# ---- Orphans and double compensation ---------------------------------------------------------------------------------
 
 
 def _tells_of_effect(event: Event) -> bool:
@@ -365,7 +364,7 @@ def _tells_of_effect(event: Event) -> bool:
 
 
 def _note_evidence(after: CallRecord, event: Result, max_body_bytes: int) -> None:
-    """Keep the payload as evidence of an effect. One over the limit does not replace an older one."""
+    """Save the payload for the compensator, unless it is oversized."""
     if event.payload is not None and len(event.payload) <= max_body_bytes:
         after.evidence = event.payload
 
@@ -373,9 +372,9 @@ def _note_evidence(after: CallRecord, event: Result, max_body_bytes: int) -> Non
 def _orphan(
     after: CallRecord, event: Result, at: Input, max_body_bytes: int, rules_version: int
 ) -> tuple[bool, Dispatch | None]:
-    """Handle a rejected Result that reports an effect. Returns whether it is flagged, and the dispatch for it."""
+    """Apply the call's orphan policy. Return `(whether to flag the decision, compensation to dispatch)`."""
     if after.status is Status.COMMITTED and after.committed_outcome is Outcome.SUCCESS:
-        return False, None  # the commit owns the effect
+        return False, None  # the call succeeded, so its effect is wanted
     _note_evidence(after, event, max_body_bytes)
     if after.status is Status.INFLIGHT:
         after.suspected = True
@@ -386,7 +385,7 @@ def _orphan(
     after.remembered_orphans = (*after.remembered_orphans, orphan)[-REMEMBERED_ORPHANS:]
     if after.orphans is not Orphans.COMPENSATE:
         if rules_version >= 2 and after.status is Status.COMMITTED and not lost_arguments(after):
-            # A reported effect. An operator may have it compensated, so the closing time of the call is set again.
+            # Restart the retention period, to give an operator time to request a compensation.
             after.orphan_epoch = after.live_epoch
             after.closed_at_ms = None
         return True, None
@@ -401,7 +400,7 @@ def _orphan(
 
 
 def _is_double_compensation(after: CallRecord, event: Compensation) -> bool:
-    """Whether this OK comes from another execution than the first OK under the current key. Stores the first one."""
+    """Record the first OK under the current compensation key, and return True for an OK from another execution."""
     epoch, first = event.epoch, after.key_first_epoch
     if event.outcome is not Outcome.OK or epoch is None or first is None or not first <= epoch <= after.live_epoch:
         return False
@@ -413,11 +412,11 @@ def _is_double_compensation(after: CallRecord, event: Compensation) -> bool:
 
 
 def _is_over(after: CallRecord, rules_version: int) -> bool:
-    """Whether no event can cause another dispatch for the call. Under rules 1 this was so for every closed call."""
+    """Return whether the call can have no further dispatch. Under rules version 1, that holds for any closed call."""
     return after.closed if rules_version < 2 else after.committed_outcome is Outcome.SUCCESS
 
 
-# ---- a step -----------------------------------------------------------------------------------------------------
+# ---- Entry point -----------------------------------------------------------------------------------------------------
 
 
 def fold(
@@ -428,10 +427,9 @@ def fold(
     max_body_bytes: int,
     rules_version: int = RULES_VERSION,
 ) -> tuple[CallRecord | None, Decision]:
-    """Decide an admitted event on the record of its call.
+    """Decide an event that passed admission. Return the new record (None for an unknown call) and the decision.
 
-    `at` is the input record (its timestamp is the broker's, in ms), `seq` the number of the decision in its partition.
-    Returns the new call record, or None if there is none, and the decision.
+    `origin` is the event's log position and broker timestamp. `seq` is the decision's sequence number in its partition.
     """
     row = first_row(record, event, max_body_bytes)
     if row is R1:

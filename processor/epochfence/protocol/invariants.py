@@ -1,4 +1,8 @@
-"""Checks that must hold after every step of the fold. If one fails, the fold has a bug and the partition stops."""
+"""Runtime assertions on each transition of the call and ledger state machines.
+
+`Partition` runs them after every event. A violation means a bug in the state machine, and stops the partition before
+the decision is written. Each `find_*` function returns a description of the first violated invariant, or None.
+"""
 
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import LedgerStep
@@ -7,16 +11,16 @@ from epochfence.protocol.vocabulary import Action, Kind, Reason, Status, Verdict
 
 
 class InvariantError(Exception):
-    """The fold contradicts the protocol. No sender can cause this."""
+    """The state machine violated the protocol. This is always a bug, never the result of bad input."""
 
 
 def check_step(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> None:
-    """Raise InvariantError if the step from `before` to `after` with this decision breaks the protocol."""
+    """Raise InvariantError if a call's transition or its decision violates the protocol."""
     _refuse(_broken(before, after, decision), decision)
 
 
 def check_ledger_step(before: CallRecord | None, step: LedgerStep) -> None:
-    """Raise InvariantError if this step of a ledger, whose record was `before`, breaks the protocol."""
+    """Raise InvariantError if a ledger's transition or its decision violates the protocol."""
     _refuse(_broken_ledger(before, step), step.decision)
 
 
@@ -38,9 +42,10 @@ def _broken_ledger(before: CallRecord | None, step: LedgerStep) -> str | None:
 
 
 def broken_ledger_change(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:
-    """The rule that the change of a ledger's record in decision `seq` breaks, or None.
+    """Check the change that decision `seq` made to a ledger.
 
-    It reads the fields as `ledgers.ledger_of` does, which is too slow for each request.
+    Ledgers reuse `CallRecord`: `live_epoch` is the entry count, `commit_seq` locates the newest entry, and
+    `settled_epoch` is set once closed. The fields are read directly because `to_ledger_state` is too slow here.
     """
     old_entries = 0 if before is None else before.live_epoch
     old_newest_seq = 0 if before is None else before.commit_seq or 0
@@ -74,7 +79,6 @@ def _broken(before: CallRecord | None, after: CallRecord | None, decision: Decis
 
 
 def broken_transition(before: CallRecord, after: CallRecord, verdict: Verdict, has_dispatch: bool) -> str | None:
-    """The rule that the change of a call's record breaks, or None."""
     if after.live_epoch < before.live_epoch:
         return "the live epoch fell"
     if after.live_epoch > before.live_epoch + 1:
@@ -99,7 +103,6 @@ def broken_transition(before: CallRecord, after: CallRecord, verdict: Verdict, h
 
 
 def broken_record(after: CallRecord) -> str | None:
-    """The rule that the record of a call breaks by itself, or None."""
     if (after.committed_epoch is None) != (after.status is not Status.COMMITTED):
         return "COMMITTED and a committed epoch do not go together"
     if after.status is Status.INFLIGHT and (after.kind is not Kind.CALL or after.live_epoch >= after.max_epochs):

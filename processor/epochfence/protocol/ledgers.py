@@ -1,14 +1,18 @@
-"""Ledgers: named, ordered lists of entries, from rules 3 on (protocol, *Ledgers*). All their transitions are here.
+"""The state machine for ledgers: named append-only lists that clients share through the log.
 
-    fold_ledger(record | None, request, at, seq, parameters, rules_version) -> (record | None, decision)
+A client can `append` an entry (optionally only at an expected entry count), read the `head`, or `close` the ledger
+against further appends. Entries are stored in decisions, each pointing to the previous one, so the state has a fixed
+size.
 
-A ledger has no schema of its own, so that released programs read every topic as before:
+Ledgers reuse the schemas of calls so that older programs can still read every topic:
 
-- A request is a ToolCall that rules 1 and 2 reject as MALFORMED.
-- Its decision has the event and the verdict UNRECOGNIZED, and no call. The payload is the answer.
-- The state of a ledger is a CallRecord with the status UNRECOGNIZED, under a key that no call can have.
+- A request is a ToolCall with `max_epochs` 0. `tool` is the action, `arguments` the entry, `idempotency_key` the
+  expected count, and `timeout_ms` the extra retention (`keep_ms`).
+- The state is a CallRecord with status UNRECOGNIZED, under a key that no call can have.
+- The response is the payload of a decision with verdict UNRECOGNIZED: a header line, then the appended entry if any.
 
-The state has a fixed size. The entries are in the decisions, and each names the one before it.
+Example header: `ENTERED 17 3 open 40 86400000 262144` (verdict, incarnation, entry count, open or closed, previous
+entry's seq, retention_ms, max_body_bytes).
 """
 
 from enum import StrEnum
@@ -22,26 +26,29 @@ from epochfence.protocol.records import CallRecord, body_digest, cancelled, dige
 from epochfence.protocol.vocabulary import EventType, Kind, Orphans, Policy, Reason, Status, Verdict
 
 FIRST_RULES: Final = 3
-"""The first version of the rules with ledgers."""
+"""Older rules reject ledger requests as MALFORMED."""
 PREFIX: Final = "~ledger/"
-"""The call_id of a request is this and the ledger's name."""
+"""A request's call_id is this prefix followed by the ledger's name."""
 MAX_NAME_BYTES: Final = MAX_CALL_ID_BYTES - len(PREFIX)
 MAX_KEEP_MS: Final = 3650 * 24 * 3600 * 1000
 
 APPEND: Final = "append"
 HEAD: Final = "head"
 CLOSE: Final = "close"
-"""The three requests. One of these is the tool of the ToolCall."""
 
 _HASHED: Final = "#sha256:"
 _KEY_START: Final = "\0"
 _COUNT_DIGITS: Final = 18
 _NO_TOOL: Final = "(a ledger, not a call)"
-"""The tool in a ledger's record. A released `epochfence table` shows it."""
+"""Shown as the tool name by older versions of `epochfence table`."""
 
 
 class LedgerVerdict(StrEnum):
-    """The first word of an answer."""
+    """The outcome of a request.
+
+    An append is ENTERED (accepted), REPEATED (a duplicate of the newest entry), TOO_LATE (the ledger is closed) or
+    OTHER_COUNT (the expected count did not match).
+    """
 
     ENTERED = "ENTERED"
     REPEATED = "REPEATED"
@@ -55,21 +62,19 @@ class LedgerVerdict(StrEnum):
 
 
 class LedgerState(NamedTuple):
-    """The state of a ledger. Without an incarnation there is no such ledger."""
-
     incarnation: int | None
-    """The offset of the request that created it."""
+    """The offset of the request that created the ledger, or None if it does not exist."""
     entries: int
     closed: bool
     newest_seq: int
-    """The seq of the decision that has the newest entry; 0 without entries."""
+    """The seq of the decision that holds the newest entry, or 0 if the ledger is empty."""
 
 
 NO_LEDGER: Final = LedgerState(None, 0, False, 0)
 
 
 class LedgerAnswer(NamedTuple):
-    """A decision about a ledger. If `said` is ENTERED, `body` is the entry number `ledger.entries`."""
+    """A parsed response. If the verdict is ENTERED, `body` is the new entry and `state.entry_count` its number."""
 
     name: str
     said: LedgerVerdict
@@ -82,11 +87,11 @@ class LedgerAnswer(NamedTuple):
     body: bytes | None
 
 
-# ---- requests ---------------------------------------------------------------------------------------------------
+# ---- Requests --------------------------------------------------------------------------------------------------------
 
 
 def shortened_name(name: str) -> str:
-    """The name that clients give a ledger in the log. A long name keeps its beginning, and ends with its hash."""
+    """Fit a name into MAX_NAME_BYTES, truncating it and appending its hash if necessary."""
     encoded = name.encode(errors="surrogatepass")
     # A short name that looks hashed is hashed too, so that two names never share a ledger.
     if len(encoded) <= MAX_NAME_BYTES and _HASHED not in name and "\0" not in name:
@@ -105,7 +110,7 @@ def request(
     source: str,
     now_ms: int,
 ) -> ToolCall:
-    """The event of a request. `action` is APPEND, HEAD or CLOSE."""
+    """Encode a request as a ToolCall. `action` is APPEND, HEAD or CLOSE."""
     expected = "" if expect is None else str(expect)
     return ToolCall(
         event_id,
@@ -124,7 +129,7 @@ def request(
 
 
 def is_request(event: Event | None) -> bool:
-    """Whether the event is a request to a ledger. It can be no call, because it has no epochs."""
+    """Return whether the event is a ledger request. A valid call never has `max_epochs` 0."""
     if type(event) is not ToolCall or event.max_epochs != 0 or not event.call_id.startswith(PREFIX):
         return False
     return len(PREFIX) < len(event.call_id.encode()) <= MAX_CALL_ID_BYTES
@@ -146,21 +151,19 @@ def _refusal(event: ToolCall, at: Input, parameters: Parameters) -> LedgerVerdic
     return None
 
 
-# ---- the record -------------------------------------------------------------------------------------------------
+# ---- Stored state ----------------------------------------------------------------------------------------------------
 
 
 def key_in_table(call_id: str) -> str:
-    """The key of a ledger's record, from the call_id of its requests. No call_id of a call begins with NUL."""
+    """Return the state table key for a request's call_id. It starts with NUL, which no valid call_id does."""
     return _KEY_START + call_id
 
 
 def is_ledger_key(key: str) -> bool:
-    """Whether this key of the table, or call_id of a record, belongs to a ledger."""
     return key.startswith(_KEY_START)
 
 
 def ledger_of(record: CallRecord | None) -> LedgerState:
-    """The state in a ledger's record."""
     if record is None:
         return NO_LEDGER
     return LedgerState(record.incarnation, record.live_epoch, record.settled_epoch is not None, record.commit_seq or 0)
@@ -169,7 +172,7 @@ def ledger_of(record: CallRecord | None) -> LedgerState:
 def _record(
     before: CallRecord | None, ledger: LedgerState, newest: bytes | None, event: ToolCall, at: Input, seq: int
 ) -> CallRecord:
-    """`newest` is the digest of the request with the newest entry. The partition moves `closed_at_ms`."""
+    """Encode a ledger's state as a CallRecord. `Partition` updates `closed_at_ms` when the transaction ends."""
     record = cancelled(event, at, seq)
     record.call_id = key_in_table(event.call_id)
     record.tool, record.kind, record.status = _NO_TOOL, Kind.UNRECOGNIZED, Status.UNRECOGNIZED
@@ -185,7 +188,7 @@ def _record(
     return record
 
 
-# ---- a step -----------------------------------------------------------------------------------------------------
+# ---- Transitions -----------------------------------------------------------------------------------------------------
 
 
 class LedgerStep(NamedTuple):
@@ -198,9 +201,9 @@ class LedgerStep(NamedTuple):
 def fold_ledger(
     before: CallRecord | None, event: ToolCall, at: Input, seq: int, parameters: Parameters, rules_version: int
 ) -> LedgerStep:
-    """Decide a request on the record of its ledger. The given record does not change.
+    """Decide a ledger request without modifying `old_record`.
 
-    If the step has a record, the ledger must be kept for the request's keep_ms, which is its `timeout_ms`.
+    If the result has a record, the caller must extend its retention by the request's `keep_ms` (`event.timeout_ms`).
     """
     ledger = ledger_of(before)
     newest = None if before is None else before.content_digest
@@ -213,6 +216,7 @@ def fold_ledger(
     elif said is LedgerVerdict.CLOSED:
         after = LedgerState(incarnation, ledger.entries, True, ledger.newest_seq)
     elif said is LedgerVerdict.READ and before is not None and event.timeout_ms > 0:
+        # Unchanged, but returning a record makes the caller extend the retention.
         after = ledger
     decision = about_no_record(None, event.call_id, at, seq, Reason.NONE, False, rules_version)
     decision.event, decision.verdict = EventType.UNRECOGNIZED, Verdict.UNRECOGNIZED
@@ -222,7 +226,6 @@ def fold_ledger(
 
 
 def _first_row(ledger: LedgerState, event: ToolCall, made_the_newest: bool) -> LedgerVerdict:
-    """The table of the protocol, after the rows that refuse. The first row that fits decides."""
     if event.tool == HEAD:
         return LedgerVerdict.READ
     if event.tool == CLOSE:
@@ -240,7 +243,7 @@ def _identity(event: ToolCall) -> bytes:
     return sha256(digest(event.event_id) + body_digest(event.arguments)).digest()
 
 
-# ---- answers ----------------------------------------------------------------------------------------------------
+# ---- Responses -------------------------------------------------------------------------------------------------------
 
 
 def _line(said: LedgerVerdict, ledger: LedgerState, previous_seq: int, parameters: Parameters) -> bytes:
@@ -250,7 +253,7 @@ def _line(said: LedgerVerdict, ledger: LedgerState, previous_seq: int, parameter
 
 
 def is_about_ledger(decision: Decision) -> bool:
-    """Whether the decision is about a ledger and not about a call. This includes a request that older rules reject."""
+    """Return whether the decision is for a ledger request, including one rejected by older rules."""
     if decision.status is not None or not decision.call_id.startswith(PREFIX):
         return False
     if decision.event is EventType.UNRECOGNIZED:
@@ -259,7 +262,7 @@ def is_about_ledger(decision: Decision) -> bool:
 
 
 def ledger_answer(decision: Decision) -> LedgerAnswer | None:
-    """The answer in a decision about a ledger. None for any other decision, and under older rules."""
+    """Parse the response in a decision, or return None if it has none."""
     if decision.event is not EventType.UNRECOGNIZED or decision.payload is None or not is_about_ledger(decision):
         return None
     line, _, body = decision.payload.partition(b"\n")
@@ -276,6 +279,6 @@ def ledger_answer(decision: Decision) -> LedgerAnswer | None:
         return None  # a damaged decision, which `audit verify` reports
 
 
-# Their names in release 0.3.0.
+# Legacy aliases (release 0.3.0).
 Ledger = LedgerState
 Said = LedgerVerdict

@@ -1,8 +1,11 @@
-"""The state of one partition: its calls and ledgers, forgetting, and undo.
+"""The transactional in-memory state of one partition: its call and ledger records.
 
-A partition is decided in transactions. `decide` decides one record. `end_transaction` moves the stream time and forgets
-old calls. Then `commit` keeps the changes, or `undo` restores the state after the last commit. The command `fold` makes
-a transaction of each event.
+A transaction is any number of `decide` calls, then `end_transaction`, then `commit` or `abort` depending on whether the
+decisions were written.
+
+Closed calls expire `retention_ms` after their `closed_at_ms`, measured in *stream time* (the highest broker timestamp
+decided so far). Ledgers (shared append-only lists) are stored as `CallRecord`s too, and extend their retention by
+moving `closed_at_ms` into the future.
 """
 
 import heapq
@@ -22,24 +25,20 @@ from epochfence.protocol.vocabulary import Reason
 
 
 class TableChanges(NamedTuple):
-    """The changes of a transaction: records that are new or different, and forgotten ones. Both include ledgers."""
+    """The call and ledger records that a transaction wrote or expired."""
 
     changed: dict[str, CallRecord]
     forgotten: list[str]
 
 
 class ClosedCalls(Protocol):
-    """A store for closed calls, as of the last commit.
-
-    A ledger is stored like a closed call. Its closed_at_ms may be in the future.
-    """
+    """Stores closed calls and ledgers outside the `Partition`, as of the last commit."""
 
     def recall(self, call_id: str) -> CallRecord | None:
-        """The record of a closed call."""
+        """Return the stored record, or None."""
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
-        """(closed_at_ms, call_id) of all calls that closed before `before_ms` in stream time, oldest first. If a call
-        closed twice, only the last time counts."""
+        """Return `(closed_at_ms, call_id)` for calls that last closed before this stream time, oldest first."""
 
 
 class _Saved(NamedTuple):
@@ -49,49 +48,47 @@ class _Saved(NamedTuple):
 
 
 class Partition:
-    """The state of one partition. One task owns it; it is not safe for threads."""
+    """The state of one partition. Not thread-safe."""
 
     def __init__(self, parameters: Parameters, seq: int = 0, stream_time_ms: int = 0) -> None:
         self.parameters = parameters
         self.rules_version = parameters.rules_version
-        """The version of the rules for the next event. It changes only between transactions, and never falls."""
+        """Changes only between transactions, and never decreases."""
         self.seq = seq
         """The seq of the last decision."""
         self.stream_time_ms = stream_time_ms
         self.calls: dict[str, CallRecord] = {}
-        """All calls and ledgers. With a store for closed calls: the open ones, and those that the transaction has
-        touched."""
+        """All records or, if a store is attached, only open calls and records changed in this transaction."""
         self._ledgers_by_time: list[tuple[int, str]] = []
-        """A heap of (time, key), while there is no store. Each ledger is in it, at its closed_at_ms or earlier."""
+        """(time, key) for each ledger, where time <= its closed_at_ms. Unused if a store is attached."""
         self._keep_ms: dict[str, int] = {}
         """The longest keep_ms of each ledger that the transaction has changed."""
         self._popped: list[tuple[int, str]] = []
-        """The entries of the heap that an undo puts back."""
+        """Heap entries to restore on abort."""
         self._elsewhere: ClosedCalls | None = None
         self._closed: deque[tuple[int, str]] = deque()
-        """(closed_at_ms, call_id), oldest first: stream time never falls, so appending keeps the order."""
+        """(closed_at_ms, call_id), oldest first: stream time never decreases, so appending keeps it sorted."""
         self._before: dict[str, CallRecord | None] = {}
-        """The calls that the transaction has touched, as they were before it."""
+        """The previous value of each record changed in this transaction, to restore on abort."""
         self._saved = _Saved(seq, stream_time_ms, parameters)
         self._newest_ms: int | None = None
         self._dequeued: list[tuple[int, str]] = []
         self._enqueued = 0
 
     def load(self, records: Iterable[CallRecord]) -> None:
-        """Take over the records of a restored table."""
+        """Replace the records with those of a restored state table."""
         self.calls = {record.call_id: record for record in records}
         dated = sorted((r.closed_at_ms, r.call_id) for r in self.calls.values() if r.closed_at_ms is not None)
         self._closed = deque(entry for entry in dated if not is_ledger_key(entry[1]))
         self._ledgers_by_time = [entry for entry in dated if is_ledger_key(entry[1])]
 
     def keep_closed_in(self, elsewhere: ClosedCalls) -> None:
-        """From now on closed calls are only in `elsewhere`. It must already hold those that are here now."""
+        """Keep closed calls only in `store` from now on. It must already contain the current ones."""
         self._elsewhere = elsewhere
         self._ledgers_by_time = []
         self._put_away(list(self.calls))
 
     def record(self, call_id: str) -> CallRecord | None:
-        """The current record of a call."""
         found = self.calls.get(call_id)
         if found is None and self._elsewhere is not None:
             return self._elsewhere.recall(call_id)
@@ -106,14 +103,15 @@ class Partition:
         at: Input,
         counts_for_stream_time: bool = True,
     ) -> Decision:
-        """Decide one input record. `admission.refusal` explains the arguments.
+        """Validate and apply one input record.
 
-        `call_id` names the call if the bytes do not decode.
+        `event` is None if the record could not be decoded. Only then is `call_id` used, to label the rejection.
         """
         seq = self.seq + 1
         reason = refusal(event, key, in_its_partition, at, self.parameters)
         if event is None or reason is not None:
             assert reason is not None
+            # Ledger requests are encoded as ToolCalls that admission considers malformed.
             if reason is Reason.MALFORMED and self.rules_version >= FIRST_RULES and is_request(event):
                 assert type(event) is ToolCall
                 decision = self._decide_request(event, at, seq)
@@ -132,17 +130,17 @@ class Partition:
         return decision
 
     def replace_call(self, before: CallRecord | None, after: CallRecord) -> None:
-        """Take the new record of a call into the transaction. `before` is the one that `record` has given."""
+        """Store a call's new record. `before` must come from `get_record`, and is restored on abort."""
         self._before.setdefault(after.call_id, before)
         self.calls[after.call_id] = after
 
     def replace_ledger(self, before: CallRecord | None, after: CallRecord, keep_ms: int) -> None:
-        """Take the new record of a ledger into the transaction, and keep the ledger for at least `keep_ms`."""
+        """Store a ledger's new record and extend its retention by at least `keep_ms`."""
         self.replace_call(before, after)
         self._keep_ms[after.call_id] = max(keep_ms, self._keep_ms.get(after.call_id, 0))
 
     def note_time(self, timestamp_ms: int) -> None:
-        """The transaction has decided a record with this broker timestamp. Its end moves the stream time."""
+        """Track a decided record's broker timestamp, which advances stream time when the transaction ends."""
         if self._newest_ms is None or timestamp_ms > self._newest_ms:
             self._newest_ms = timestamp_ms
 
@@ -156,11 +154,11 @@ class Partition:
         return step.decision
 
     def take_up_ledger(self, record: CallRecord) -> None:
-        """Add a ledger whose earlier requests are archived, directly before its next entry. This cannot be undone."""
+        """Insert a ledger whose earlier requests were archived, just before its next append. Not transactional."""
         self.calls[record.call_id] = record
 
     def drop_ledger(self, key: str) -> None:
-        """Remove a ledger without a trace, because an audit lacks one of its requests. This cannot be undone."""
+        """Discard a ledger that an audit cannot replay because a request is missing. Not transactional."""
         self.calls.pop(key, None)
         self._before.pop(key, None)
         self._keep_ms.pop(key, None)
@@ -168,10 +166,9 @@ class Partition:
     def decide_again(
         self, logged: Decision, event: Event | None, key: bytes | None, call_id: str, in_its_partition: bool, at: Input
     ) -> Decision:
-        """Decide a record again under the rules of its decision in the log.
+        """Recompute a logged decision under its own rules version, so that the caller can compare the two.
 
-        If the two decisions differ, one of them is wrong. The first processors under rules 1 did not know labels or the
-        tool of a decision. They admitted calls with labels out of range, and their decisions have no tool.
+        Early processors on rules version 1 neither validated labels nor set `Decision.tool`, which is emulated here.
         """
         self.rules_version = logged.rules_version
         if logged.rules_version > 1:
@@ -184,16 +181,16 @@ class Partition:
         return folded
 
     def repaired(self, at: Input) -> Decision:
-        """A repair's decision about records that were deleted before their decision. `at` names the first of them."""
+        """Return the decision that acknowledges inputs deleted before they were decided, starting at `origin`."""
         decision = about_no_record(None, "", at, self.seq + 1, Reason.REPAIRED, False, self.rules_version)
         self.seq += 1
         return decision
 
     def end_transaction(self, now_ms: int | None, parameters: Parameters | None = None) -> TableChanges:
-        """Move the stream time, date the calls that have closed, and forget old ones.
+        """Advance stream time, timestamp newly closed calls and expire old records.
 
-        `now_ms` is the processor's clock, or None without a clock. Stream time never passes it. `parameters` apply from
-        the next transaction on.
+        `now_ms` is the wall clock, which caps stream time unless it is None. `parameters` apply from the next
+        transaction.
         """
         if self._newest_ms is not None:
             newest = self._newest_ms if now_ms is None else min(self._newest_ms, now_ms)
@@ -201,9 +198,10 @@ class Partition:
         changed = {call_id: self.calls[call_id] for call_id in self._before}
         for call_id, record in changed.items():
             if record.closed_at_ms is None and record.closed:
-                # This transaction created the record, and no other code has it yet. So it may still change.
+                # Safe to mutate: this transaction created the record and has not shared it yet.
                 record.closed_at_ms = self.stream_time_ms
-                if self._elsewhere is None:  # a store keeps the order of forgetting itself
+                # A store tracks the expiry order itself.
+                if self._elsewhere is None:
                     self._closed.append((self.stream_time_ms, call_id))
                     self._enqueued += 1
         self._date_ledgers()
@@ -216,7 +214,8 @@ class Partition:
 
     def _date_ledgers(self) -> None:
         for key, keep_ms in self._keep_ms.items():
-            record = self.calls[key]  # as above, it may still change
+            # Safe to mutate: this transaction created the record.
+            record = self.calls[key]
             if record.closed_at_ms is None and self._elsewhere is None:
                 heapq.heappush(self._ledgers_by_time, (self.stream_time_ms + keep_ms, key))
             record.closed_at_ms = max(record.closed_at_ms or 0, self.stream_time_ms + keep_ms)
@@ -224,16 +223,17 @@ class Partition:
     def _forget(self) -> list[str]:
         forgotten = []
         remembered_from_ms = self.stream_time_ms - self.parameters.retention_ms
-        if self._elsewhere is not None:  # its calls closed earlier than those of this transaction
+        # Stored calls closed before any call of this transaction, so they go to the front.
+        if self._elsewhere is not None:
             self._closed.extendleft(reversed(self._elsewhere.due(remembered_from_ms)))
         while self._closed and self._closed[0][0] < remembered_from_ms:
             entry = self._closed.popleft()
             self._dequeued.append(entry)
             closed_at_ms, call_id = entry
             record = self.record(call_id)
-            # If a call was raised and closed again, a later entry has its new time.
+            # Skip stale entries: a call that was reopened gets a new entry when it closes again.
             if record is not None and record.closed_at_ms == closed_at_ms:
-                # A call from the store stays there, because there may be millions. An undo finds it there again.
+                # Stored calls are not copied for abort. There may be millions, and the store still has them.
                 self._before.setdefault(call_id, self.calls.pop(call_id, None))
                 forgotten.append(call_id)
         if self._ledgers_by_time:
@@ -241,17 +241,19 @@ class Partition:
         return forgotten
 
     def _forget_ledgers(self, remembered_from_ms: int) -> list[str]:
-        """A ledger keeps its place in the heap when it is prolonged. So a busy ledger does not fill the heap."""
+        """Expire due ledgers. Extended ones are rescheduled lazily here, so a busy ledger does not flood the heap."""
         forgotten = []
         while self._ledgers_by_time and self._ledgers_by_time[0][0] < remembered_from_ms:
             entry = heapq.heappop(self._ledgers_by_time)
             key = entry[1]
             record = self.calls.get(key)
             if record is None or record.closed_at_ms is None:
-                continue  # its transaction was undone
+                # The transaction that created the ledger was aborted.
+                continue
             if record.closed_at_ms >= remembered_from_ms:
                 heapq.heappush(self._ledgers_by_time, (record.closed_at_ms, key))
-                if key in self._keep_ms:  # an undo brings back an earlier time
+                # If this transaction extended it, an abort must restore the earlier entry.
+                if key in self._keep_ms:
                     self._popped.append(entry)
             else:
                 self._popped.append(entry)
@@ -260,18 +262,17 @@ class Partition:
         return forgotten
 
     def commit(self) -> None:
-        """Keep the changes of the transaction."""
         self._saved = _Saved(self.seq, self.stream_time_ms, self.parameters)
         self._clear()
 
     def undo(self) -> None:
-        """Restore the state after the last commit, including forgotten calls and stream time."""
+        """Restore the last committed state, including expired records and stream time."""
         for call_id, record in self._before.items():
             if record is None:
                 self.calls.pop(call_id, None)
             else:
                 self.calls[call_id] = record
-        # An entry that this transaction added and removed is in both lists: put it back first, then drop it.
+        # Restore before trimming: an entry may have been both enqueued and dequeued in this transaction.
         self._closed.extendleft(reversed(self._dequeued))
         for _ in range(self._enqueued):
             self._closed.pop()
@@ -298,4 +299,5 @@ class Partition:
         self._closed.clear()
 
 
-Ended = TableChanges  # its name in the releases up to 0.3.0
+# Legacy alias (releases up to 0.3.0).
+Ended = TableChanges

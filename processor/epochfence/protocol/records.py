@@ -1,7 +1,11 @@
-"""The call record: the current state of one call. It has the fields of schemas/call_record.avsc.
+"""The processor's state for one call. It mirrors schemas/call_record.avsc, which documents every field.
 
-A record never changes after `fold` has returned it. The fold changes a copy. So an abort only needs a reference to the
-old record.
+- The *live epoch* is the only one whose responses are accepted.
+- An *orphan* is a rejected result that may have had an effect, such as a booking that succeeded after its timeout. The
+  call's `orphans` policy either compensates it or only reports it.
+- A *clean-up* is a compensation epoch started for an orphan after the call committed. It *settles* when it succeeds.
+
+`fold` modifies a copy of the record, never the original, so aborting a transaction only needs the old reference.
 """
 
 from dataclasses import dataclass
@@ -18,7 +22,7 @@ REMEMBERED_ORPHANS: Final = 32
 
 
 class RememberedOrphan(NamedTuple):
-    """An orphan that was already flagged. It keeps the SHA-256 of the execution_id, which may be long."""
+    """Deduplicates an orphan that was already flagged, by the SHA-256 of its execution_id."""
 
     execution_digest: bytes
     outcome: Outcome
@@ -27,7 +31,7 @@ class RememberedOrphan(NamedTuple):
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class CallRecord:
-    """The current state of one call. Times are in ms, digests have 32 bytes."""
+    """The current state of one call. The constructor is written by hand so that mypyc compiles it."""
 
     call_id: str
     incarnation: int | None
@@ -53,11 +57,15 @@ class CallRecord:
     max_epochs: int
     runner: str
     suspected: bool
+    """An orphan arrived while the call was INFLIGHT, so a later FAILURE does not prove that there is no effect."""
     evidence: bytes | None
+    """The newest payload that reported an effect. It is passed to the compensator."""
     unsettled: bool
+    """An orphan still awaits compensation."""
     orphan_epoch: int | None
     remembered_orphans: tuple[RememberedOrphan, ...]
     key_number: int
+    """The generation of `compensation_key`, or 0 before the first compensation."""
     key_first_epoch: int | None
     first_ok_execution: bytes | None
     settled_epoch: int | None
@@ -149,27 +157,27 @@ class CallRecord:
 
     @property
     def cleanup_in_flight(self) -> bool:
-        """Whether the call is committed and an epoch that was raised after the commit has not settled yet."""
+        """Whether a clean-up has started and not yet settled."""
         return self.status is Status.COMMITTED and not self.live_epoch_is_done
 
     @property
     def has_reported_effect(self) -> bool:
-        """Whether an orphan came after the commit with `orphans = REPORT`, and no later epoch has settled."""
+        """Whether an orphan arrived after the commit under `orphans = REPORT`, and has not been compensated since."""
         if self.orphans is not Orphans.REPORT or self.orphan_epoch is None:
             return False
         return self.settled_epoch is None or self.settled_epoch <= self.orphan_epoch
 
     @property
     def may_stand(self) -> bool:
-        """Whether an effect of the call may still exist and an operator can have it compensated again (row 13)."""
+        """Whether an unwanted effect may still exist, for which an operator can request another compensation."""
         return self.status is Status.ESCALATED or self.unsettled or self.has_reported_effect
 
     @property
     def has_flagged_effect(self) -> bool:
-        """Whether an effect may still exist and cannot be compensated again, because rules 1 dropped the arguments.
+        """Whether an effect may remain that cannot be compensated, because rules version 1 dropped the arguments.
 
-        Rules 1 did not store when an orphan came. So this also counts an orphan from before the OK if there is any
-        later decision about the call. It cannot recognize a call that never had arguments.
+        This is approximate. Version 1 did not record when an orphan arrived, so one from before the commit also counts
+        if the call has any later decision. Calls that never had arguments are missed.
         """
         if not self.remembered_orphans or self.orphan_epoch is not None or self.commit_seq is None:
             return False
@@ -177,26 +185,24 @@ class CallRecord:
 
     @property
     def closed(self) -> bool:
-        """Whether the call is over. It may be forgotten when it is old enough."""
+        """Whether the call is finished, and so can expire after the retention period."""
         if self.status is Status.CANCELLED:
             return True
         return self.status is Status.COMMITTED and not self.unsettled and self.live_epoch_is_done
 
     @property
     def effective_key(self) -> str:
-        """The idempotency key of the call's effect: the planner's, or `<call_id>@<incarnation>`."""
+        """The tool's idempotency key: the one from the ToolCall, or else `<call_id>@<incarnation>`."""
         return self.idempotency_key or f"{self.call_id}@{self.incarnation}"
 
     @property
     def compensation_key(self) -> str:
-        """The key of the current compensation. It changes only if an effect may have come after the last
-        compensation."""
+        """The undo's idempotency key. It changes only if an effect may have landed after the previous compensation."""
         suffix = f":{self.key_number}" if self.key_number > 1 else ""
         return f"{self.call_id}@{self.incarnation}:compensate{suffix}"
 
 
 def copy_record(record: CallRecord) -> CallRecord:
-    """A new record, equal to the one given."""
     # Written out, because every event copies a record and dataclasses.replace takes ten times as long.
     return CallRecord(
         record.call_id,
@@ -238,32 +244,31 @@ def copy_record(record: CallRecord) -> CallRecord:
 
 
 def digest(text: str) -> bytes:
-    """SHA-256 of an id. An id may be as long as a message, but a record must stay small."""
+    """Hash an id of arbitrary length, to keep records small."""
     return sha256(text.encode()).digest()
 
 
 def body_digest(body: bytes | None) -> bytes:
-    """SHA-256 of a body. Null and empty bodies have different values."""
+    """Hash a payload, distinguishing None from empty."""
     return sha256(b"\0" if body is None else b"\1" + body).digest()
 
 
 def call_digest(tool: str, arguments: bytes | None, idempotency_key: str) -> bytes:
-    """SHA-256 of the fields that make two ToolCalls equal. Each text follows its length, so that no two calls give the
-    same bytes."""
+    """Hash the fields that make two ToolCalls duplicates. Length prefixes keep the encoding unambiguous."""
     first, second = tool.encode(), idempotency_key.encode()
     lengths = len(first).to_bytes(8, "big"), len(second).to_bytes(8, "big")
     return sha256(b"".join((lengths[0], first, lengths[1], second, body_digest(arguments)))).digest()
 
 
 def lost_arguments(record: CallRecord) -> bool:
-    """Whether the arguments of the call were dropped, so that it cannot be compensated again."""
+    """Return whether the call had arguments that were since dropped, so that it cannot be compensated again."""
     if record.arguments is not None:
         return False
     return record.call_digest != call_digest(record.tool, None, record.idempotency_key)
 
 
 def opened(event: ToolCall, at: Input, seq: int) -> CallRecord:
-    """The record of a new call before its first dispatch. Its incarnation is the offset of the ToolCall."""
+    """Create the record of a new call, before its first dispatch. Its incarnation is the ToolCall's offset."""
     return CallRecord(
         call_id=event.call_id,
         incarnation=at.offset,
@@ -304,7 +309,7 @@ def opened(event: ToolCall, at: Input, seq: int) -> CallRecord:
 
 
 def cancelled(event: Event, at: Input, seq: int) -> CallRecord:
-    """The record of a call that ended before it opened. Nothing was sent, so there is nothing to undo."""
+    """Create the record of a call whose Timeout arrived before its ToolCall. Nothing ran, so nothing needs undoing."""
     nothing = ToolCall(
         "", event.call_id, "", None, "", 0, Policy.COMPENSATE, Orphans.REPORT, 0, "", "", event.occurred_at_ms
     )

@@ -1,13 +1,15 @@
-"""The rule that says which decisions count (protocol, *The seal*).
+"""Filter out decisions left behind by partly visible Kafka transactions.
 
-A checkpoint seals the unbroken run of `seq` that ends with it. In a sound log a transaction becomes visible as a whole,
-so each run is sealed at once. A late request to commit or abort can leave other decisions behind:
+A delayed commit or abort request can end a producer's *next* transaction, exposing or losing part of it. So each
+transaction ends with a checkpoint, and readers buffer a *run* of decisions until its checkpoint *seals* it. Decisions
+that are discarded instead are *void*: clients must not act on them, and the processor decides their inputs again.
 
-- If `seq` repeats or falls, all unsealed decisions before are void. Their inputs are decided again.
-- A run that does not continue the sealed log is void, even with a checkpoint. So is every run that continues it.
+- If the sequence number `seq` repeats or decreases, the buffered run is void.
+- A run that does not extend the sealed hash chain is void despite its checkpoint, and so is any run built on it.
+- If `seq` otherwise skips ahead, decisions were lost. The run is returned, with `missing_seq` set so the reader can
+  fail.
 
-No client acts on a void decision. If `seq` jumps ahead, decisions are missing. Such a run counts, and `missing` names
-the gap, so that the reader can refuse it.
+Example, with `*` for a checkpoint: in `1 2* 3 4 3 4 5*`, the first `3 4` is void.
 """
 
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -22,10 +24,10 @@ class Head(NamedTuple):
 
     seq: int
     chain: bytes | None
-    """The chain value over the decisions; None if it is not known."""
+    """The hash chain over the decisions, or None if unknown."""
 
     def __str__(self) -> str:
-        """The text for the metadata of the group's offsets."""
+        """Format as metadata for the consumer group's committed offsets."""
         return f"{_NAMED}{self.seq} {(self.chain or b'').hex()}"
 
 
@@ -33,16 +35,16 @@ _NAMED: Final = "after seq "
 
 
 def seq_named_in(metadata: str | None) -> int | None:
-    """The seq of the checkpoint that an offset's metadata names, or None."""
+    """Return the seq from offset metadata written by `SealHead.__str__`, or None."""
     seq = (metadata or "").removeprefix(_NAMED).partition(" ")[0]
     return int(seq) if (metadata or "").startswith(_NAMED) and seq.isdecimal() else None
 
 
 class Seal(Generic[Item]):
-    """Finds the decisions of one partition that count. Give them in the order of their offsets.
+    """Buffers one partition's decisions, added in offset order, until they are sealed or void.
 
-    An item is the caller's value for a decision. `head` is the checkpoint before the first decision. If it is not
-    known, the first run that ends with a checkpoint counts.
+    `Item` is the caller's representation of a decision. `head` is the checkpoint before the first decision. Without it,
+    the first run that ends in a checkpoint is trusted.
     """
 
     def __init__(self, head: Head | None = None) -> None:
@@ -52,18 +54,17 @@ class Seal(Generic[Item]):
         self.missing: int | None = None
         """The first missing seq in the newest sealed run or before it, or None."""
         self.cut_off: int | None = None
-        """The first missing seq if the later runs are void because of it. None after it was decided again."""
+        """The missing seq that has made all runs since then void. Cleared when a run is sealed again."""
         self._first_seq = 0
         self._last_seq = 0
-        """The first and the last seq of the run."""
         self._gap: int | None = None
         """The first missing seq in the run."""
         self._void: list[Item] = []
         self._void_chain: bytes | None = None
-        """The chain value of the newest void checkpoint."""
+        """The chain hash of the newest void checkpoint."""
 
     def take(self, item: Item, seq: int, checkpoint: Checkpoint | None) -> list[Item]:
-        """Take the next decision. Returns the run that its checkpoint seals, or an empty list."""
+        """Add the next decision. Return the run that it seals, or an empty list."""
         if self.unsealed and seq <= self._last_seq:
             self._drop()
         if not self.unsealed:
@@ -87,7 +88,7 @@ class Seal(Generic[Item]):
         return sealed
 
     def take_void(self) -> list[Item]:
-        """The decisions that became void since the last call of this method."""
+        """Return and clear the void decisions collected so far."""
         void, self._void = self._void, []
         return void
 
@@ -96,7 +97,7 @@ class Seal(Generic[Item]):
         self.unsealed = []
 
     def _leads_elsewhere(self, checkpoint: Checkpoint) -> bool:
-        """Whether the run that ends with this checkpoint does not continue the sealed log."""
+        """Return whether the run ending in this checkpoint fails to extend the sealed log."""
         head = self.head
         if head is None:
             return False
@@ -107,6 +108,8 @@ class Seal(Generic[Item]):
             return False
         is_whole = self._first_seq == head.seq + 1 and self._gap is None
         if continues == head.chain:
-            return not is_whole  # a late abort has removed the beginning of the run
-        # If it continues an unknown checkpoint and begins too late, decisions before it were lost.
+            # If incomplete, a delayed abort removed the start of the run.
+            return not is_whole
+        # The run follows a checkpoint other than the head. It is void, unless that checkpoint is unknown and seqs are
+        # missing, which means that decisions were lost.
         return is_whole or continues == self._void_chain

@@ -1,11 +1,11 @@
-"""A snapshot says where the decisions about a partition's unfinished calls are (protocol, *Snapshots*).
+"""Snapshots index a partition's unfinished calls, so that a new client need not read the whole log.
 
-A client that reads the listed decisions, and then all decisions from `read_from_seq` on, finds the same open work as a
-client that reads the whole partition.
+The client reads the listed decisions, then everything from `read_from_seq` on. A call is listed while it is open or has
+an effect that needs an operator.
 
-1. A call is listed while it is open, or while an effect of it needs an operator.
-2. Its entry has the `seq` of each decision since then, except rejected ToolCalls and Timeouts, which change nothing.
-3. An escalated undo is retried for ever. Of such failures in a row, the entry has the first ones and the newest.
+Each entry is a list of *marks*. A mark is a decision's sequence number (`seq`), negated if the decision is a failed
+undo that escalates the call. Such undos are retried indefinitely, so only the first few and the newest of a streak are
+kept. Example: `[7, 9, -12, -15]` is a call that opened, timed out, and then failed its undo twice.
 """
 
 from typing import Final, NamedTuple
@@ -15,13 +15,13 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
 
 RETRIES_IN_A_ROW: Final = 12
-"""After this many failures the backoff of an undo has reached its cap, so their exact number changes nothing."""
+"""The undo backoff has reached its cap after this many failures, so further ones do not affect it."""
 MAX_MARKS: Final = 256
-"""An entry stops growing here, and is not listed. Only a sender that repeats itself gets so far."""
+"""An entry of this size stops growing and is left out of snapshots. Only repeatedly resent events cause that."""
 
 
 def mark_of(decision: Decision) -> int:
-    """The number that stands for a decision in an entry: its `seq`, negated for rule 3. 0 if it is left out."""
+    """Return the decision's mark, or 0 if it changes nothing and need not be listed."""
     if decision.incarnation is None or decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
         return 0
     if decision.verdict is Verdict.REJECT and decision.event in (EventType.TOOL_CALL, EventType.TIMEOUT):
@@ -32,7 +32,7 @@ def mark_of(decision: Decision) -> int:
 
 
 class SnapshotEntry:
-    """The decisions about one unfinished call. `omitted` counts the failures that rule 3 has left out."""
+    """The marks of one unfinished call. `omitted` counts the failed undos dropped from streaks."""
 
     def __init__(self, tool: str, incarnation: int, marks: list[int], omitted: int = 0) -> None:
         self.tool = tool
@@ -42,16 +42,13 @@ class SnapshotEntry:
 
     @property
     def seqs(self) -> list[int]:
-        """The `seq` of each listed decision, ascending."""
         return [abs(mark) for mark in self.marks]
 
     @property
     def first_seq(self) -> int:
-        """The `seq` of the oldest listed decision."""
         return abs(self.marks[0])
 
     def add(self, mark: int) -> None:
-        """Add the call's next decision."""
         marks = self.marks
         if len(marks) >= MAX_MARKS:
             return
@@ -63,9 +60,9 @@ class SnapshotEntry:
 
 
 class Snapshot(NamedTuple):
-    """The unfinished calls after the decision `seq`. A call without an entry has its decisions from `read_from_seq` on.
+    """The unfinished calls as of decision `seq`.
 
-    `read_from_seq` is `seq`, unless the entries have not all fitted.
+    `read_from_seq` equals `seq` if all calls fit. Otherwise it is the first decision of the oldest call left out.
     """
 
     seq: int
@@ -73,19 +70,19 @@ class Snapshot(NamedTuple):
     entries: list[SnapshotEntry]
 
     def seqs_to_look_up(self, tool_prefix: str = "") -> list[int]:
-        """The listed decisions before `read_from_seq` of the tools whose names begin with the prefix, ascending."""
+        """Return the sorted seqs before `read_from_seq` for tools whose names start with `tool_prefix`."""
         wanted = [entry for entry in self.entries if entry.tool.startswith(tool_prefix)]
         return sorted(seq for entry in wanted for seq in entry.seqs if seq < self.read_from_seq)
 
 
 class UnfinishedIndex:
-    """The entries of a partition's unfinished calls by call_id, in the order of their first decisions."""
+    """The processor's live index of unfinished calls, by call_id, oldest first."""
 
     def __init__(self) -> None:
         self.entries: dict[str, SnapshotEntry] = {}
 
     def note(self, after: CallRecord, mark: int) -> None:
-        """Take a decision by its mark, and the record that it has led to."""
+        """Update the index from a decision's mark and the resulting call record."""
         if after.closed and not after.has_reported_effect and not after.has_flagged_effect:
             self.entries.pop(after.call_id, None)
             return
@@ -96,12 +93,12 @@ class UnfinishedIndex:
             entry.add(mark)
 
     def forget(self, call_ids: list[str]) -> None:
-        """Drop the calls that the processor has forgotten. Only a call with a reported effect is still listed then."""
+        """Remove expired calls. A closed call is still listed at that point only if it has a reported effect."""
         for call_id in call_ids:
             self.entries.pop(call_id, None)
 
     def snapshot(self, seq: int, max_entries: int) -> Snapshot:
-        """The snapshot after the decision `seq`, with the oldest calls. It shares its entries with this index."""
+        """Build a snapshot of the oldest calls as of decision `seq`. The entries are shared, not copied."""
         listed: list[SnapshotEntry] = []
         for entry in self.entries.values():
             if len(listed) >= max_entries or len(entry.marks) >= MAX_MARKS:

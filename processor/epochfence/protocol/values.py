@@ -1,13 +1,11 @@
-"""How a value that is made for each record is written, so that it is fast as compiled code too.
+"""Pickle support for the hot-path dataclasses that mypyc compiles.
 
-    @mypyc_attr(acyclic=True)
-    @dataclass(slots=True, init=False)
-    class Input: ...
+Classes that are instantiated for every log record follow one pattern:
 
-- A dataclass makes its constructor during the import, and that constructor stays interpreted. So such a class has its
-  `__init__` written out. A test compares it with the fields.
-- `acyclic` tells the compiler that the value is never part of a cycle, so the garbage collector skips it.
-- A compiled class has no state that `copy` and `pickle` would find. So its `__reduce__` returns `reduced(self)`.
+- `@dataclass(slots=True, init=False)` with a hand-written `__init__`, because a generated one would stay interpreted. A
+  test checks that it matches the fields.
+- `@mypyc_attr(acyclic=True)`, so that the garbage collector does not track instances.
+- `__reduce__` returns `reduce_dataclass(self)`, because `copy` and `pickle` cannot see a compiled class's state.
 """
 
 from dataclasses import fields
@@ -17,7 +15,7 @@ _FIELD_NAMES: Final[dict[type, tuple[str, ...]]] = {}
 
 
 def reduced(value: Any) -> tuple[object, ...]:
-    """The class of a dataclass and the arguments that make an equal value, as `__reduce__` returns them."""
+    """Return `(class, field values)` for use in `__reduce__`."""
     kind = type(value)
     if kind not in _FIELD_NAMES:
         _FIELD_NAMES[kind] = tuple(field.name for field in fields(value))

@@ -1,15 +1,14 @@
-"""The enums of the protocol, with the symbols of schemas/*.avsc in the same order.
+"""The protocol's enums. Their members match the symbols in schemas/*.avsc, in the same order.
 
-The last symbol is always `UNRECOGNIZED`: an old reader sees it in place of a newer symbol. An input that contains it is
-undecodable. The members are strings, so they hash, compare and print as their symbols.
+Each ends with `UNRECOGNIZED`, which Avro substitutes when an old reader meets a newer symbol. An input event that
+contains it is rejected as undecodable. docs/protocol.md defines the members.
 """
 
 from enum import StrEnum
 from typing import Final
 
 RULES_VERSION: Final = 3
-"""The newest version of the fold's rules. Every decision states its version, and this code knows all versions from 1
-on."""
+"""The newest version of the decision rules. Each decision records its version, and all are still supported."""
 
 
 class EventType(StrEnum):

@@ -1,4 +1,4 @@
-"""Helpers around Python and the operating system. Nothing here knows of calls or of the log."""
+"""Generic asyncio, threading and operating system utilities, independent of calls and the log."""
 
 from epochfence.errors import require_posix
 

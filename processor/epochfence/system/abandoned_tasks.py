@@ -1,7 +1,8 @@
-"""Ends tasks as a crash would, when a close has run out of time.
+"""Force tasks to stop, as a crash would, when a graceful shutdown times out.
 
-A cancelled task still cleans up: it waits for its thread, reports its outcome and releases its lease. An *abandoned*
-task is cancelled at every wait, and must not write to the log, because its thread may still be at work.
+A task that is cancelled once still cleans up: it waits for its thread, reports its outcome and releases its lease. An
+*abandoned* task is cancelled again at every await. It must not write to the log, because its thread may still be
+running.
 """
 
 import asyncio
@@ -14,7 +15,7 @@ _abandoned: "set[asyncio.Task[Any]]" = set()
 
 
 def abandon(tasks: Iterable["asyncio.Task[Any]"]) -> None:
-    """Cancel these tasks of the running loop until they have ended. This does not wait."""
+    """Keep cancelling these tasks of the running loop until they finish. Returns immediately."""
     for task in set(tasks) - _abandoned:
         _abandoned.add(task)
         task.add_done_callback(_abandoned.discard)
@@ -27,17 +28,15 @@ def _keep_cancelling(task: "asyncio.Task[Any]") -> None:
 
 
 def is_abandoned() -> bool:
-    """Whether the running task is abandoned."""
     return bool(_abandoned) and asyncio.current_task() in _abandoned
 
 
 def inherit_abandonment(task: "asyncio.Task[Any]") -> None:
-    """Abandon a new task if the task that has started it is abandoned."""
+    """Abandon a newly spawned task if the current task is abandoned."""
     if is_abandoned():
         abandon([task])
 
 
 def stop_if_abandoned() -> None:
-    """Raise CancelledError in an abandoned task."""
     if is_abandoned():
         raise asyncio.CancelledError

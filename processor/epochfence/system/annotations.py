@@ -1,7 +1,7 @@
-"""Reads the signatures and annotations of a user's code in the same way on each Python.
+"""Inspect user code's signatures and annotations consistently across Python versions.
 
-Since Python 3.14 an annotation without quotes may name a type that is defined later, or imported only for type
-checkers. By default, reading it raises NameError. Here it becomes a forward reference, like an annotation in quotes.
+Since Python 3.14, an unquoted annotation may name a type that is defined later or imported only for type checking, and
+reading it raises NameError by default. These helpers return a forward reference instead.
 """
 
 import functools
@@ -17,21 +17,20 @@ Wrapper = TypeVar("Wrapper", bound=Callable[..., Any])
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """Like `inspect.signature`."""
     if sys.version_info >= (3, 14):
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
     return inspect.signature(function)
 
 
 def written_annotations(owner: Callable[..., Any]) -> dict[str, Any]:
-    """The annotations of a function or class. Those in quotes stay strings."""
+    """Return the annotations of a function or class, without evaluating string annotations."""
     if sys.version_info >= (3, 14):
         return get_annotations(owner, format=Format.FORWARDREF)
     return dict(getattr(owner, "__annotations__", {}))
 
 
 def wraps(function: Callable[..., Any]) -> Callable[[Wrapper], Wrapper]:
-    """Like `functools.wraps`, which since Python 3.14 loses annotations that were assigned to `__annotations__`."""
+    """Like `functools.wraps`, but preserve a manually assigned `__annotations__`, which it loses on Python 3.14+."""
 
     def update(wrapper: Wrapper) -> Wrapper:
         functools.update_wrapper(wrapper, function)

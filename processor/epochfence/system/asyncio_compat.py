@@ -1,8 +1,8 @@
-"""Time limits for a block, in place of `asyncio.timeout`. They differ from it in two ways.
+"""Replacements for `asyncio.timeout` and `asyncio.timeout_at`, with two differences.
 
-- They also work in the cleanup of a cancelled task. There Python before 3.11.3 raises CancelledError instead of
-  TimeoutError (python/cpython#102780). Debian 12 has 3.11.2.
-- Their timer is lazy, so a block that ends soon sets no timer in the event loop.
+- They work during the cleanup of a cancelled task, where Python before 3.11.3 raises CancelledError instead of
+  TimeoutError (python/cpython#102780). Debian 12 ships 3.11.2.
+- They use a `LazyTimer`, so a block that finishes quickly never schedules an event loop timer of its own.
 """
 
 import asyncio
@@ -12,10 +12,7 @@ from epochfence.system.lazy_timer import LazyTimer
 
 
 class TimeLimit:
-    """Cancels the task if its block still runs at `when_s` on the event loop's clock, and raises TimeoutError then.
-
-    None is no limit. An object is for one block.
-    """
+    """A single-use equivalent of `asyncio.Timeout`. `deadline_s` is in event loop time, or None for no limit."""
 
     __slots__ = ("_earlier_cancellations", "_is_expired", "_task", "_timer", "_when_s")
 
@@ -45,15 +42,13 @@ class TimeLimit:
             raise TimeoutError from error
 
     def expired(self) -> bool:
-        """Whether the limit has cancelled the task."""
         return self._is_expired
 
     def when(self) -> float | None:
-        """The limit on the event loop's clock."""
         return self._when_s
 
     def reschedule(self, when_s: float | None) -> None:
-        """Move the limit. Call this only while the block runs and the limit has not expired."""
+        """Move the deadline. Only valid inside the block, before it has expired."""
         self._cancel_timer()
         self._when_s = when_s
         if when_s is not None:
@@ -62,7 +57,8 @@ class TimeLimit:
     def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = None  # the timer refers to this object, and a cycle is costly to free
+        # Break the reference cycle with the timer, to spare the garbage collector.
+        self._timer = None
 
     def _expire(self) -> None:
         self._is_expired = True
@@ -70,10 +66,10 @@ class TimeLimit:
 
 
 def timeout(delay_s: float | None) -> TimeLimit:
-    """Raises TimeoutError if the block takes longer. None is no limit."""
+    """Raise TimeoutError if the block takes longer than `delay_s`. None means no limit."""
     return TimeLimit(None if delay_s is None else asyncio.get_running_loop().time() + delay_s)
 
 
 def timeout_at(when_s: float | None) -> TimeLimit:
-    """Raises TimeoutError if the block still runs at this time of the event loop's clock. None is no limit."""
+    """Raise TimeoutError if the block is still running at `deadline_s`. None means no limit."""
     return TimeLimit(when_s)

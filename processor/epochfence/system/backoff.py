@@ -1,4 +1,4 @@
-"""Exponential backoff. The delays have the unit of the arguments."""
+"""Exponential backoff, in whatever time unit the caller uses."""
 
 from collections.abc import Iterator
 from itertools import count
@@ -10,10 +10,10 @@ _MAX_DOUBLINGS = 62
 
 
 def backoff(earlier_delays: int, first: Delay, cap: Delay) -> Delay:
-    """The next delay: `first`, doubled for each earlier delay, and at most `cap`."""
+    """Return `initial * 2**retry_count`, limited to `cap`."""
     return min(first * (1 << min(earlier_delays, _MAX_DOUBLINGS)), cap)
 
 
 def backoffs(first: Delay, cap: Delay) -> Iterator[Delay]:
-    """All delays in turn, without end."""
+    """Yield successive delays forever."""
     return (backoff(earlier_delays, first, cap) for earlier_delays in count())

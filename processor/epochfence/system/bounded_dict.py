@@ -1,4 +1,4 @@
-"""A cache with a limit on its entries."""
+"""A size-limited dictionary for caches."""
 
 from collections import OrderedDict
 from typing import TypeVar
@@ -8,7 +8,7 @@ Value = TypeVar("Value")
 
 
 class BoundedDict(OrderedDict[Key, Value]):
-    """Keeps the `max_entries` entries that were written last, the oldest first. Reading an entry does not renew it."""
+    """Evicts the least recently written entry beyond `max_entries`. Reads do not affect the order."""
 
     def __init__(self, max_entries: int) -> None:
         super().__init__()

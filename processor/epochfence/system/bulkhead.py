@@ -1,7 +1,8 @@
-"""Limits the users' functions that run at once, for each tool apart. So a stalled backend holds up only its own tool.
+"""Per-tool concurrency limits, so that a stalled backend blocks only its own tool.
 
-The pools behind these slots have no queue. A function waits here, is checked, and then starts at once. Each depth of
-nesting has slots of its own: a function waits only for deeper ones, so nested calls cannot deadlock.
+Callers queue here rather than in the thread pool. That lets them check, after getting a slot, that the function should
+still run, and then start it immediately. Each nesting depth has separate slots, so a tool that waits for a nested call
+cannot deadlock.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ class _Compartment:
 
 
 class Slot:
-    """The right to one thread, or a place in the queue for it. The end of a `with` block releases it."""
+    """A pending or granted permit to use one thread. As a context manager, it is released on exit."""
 
     def __init__(self, compartment: _Compartment) -> None:
         self._compartment = compartment
@@ -36,29 +37,28 @@ class Slot:
 
     @property
     def is_held(self) -> bool:
-        """Whether it is granted, and not released."""
         return self in self._compartment.holders
 
     @property
     def is_behind_a_stall(self) -> bool:
-        """Whether every function that holds a slot of this tool is past its deadline."""
+        """Whether every function running for this tool is past its deadline."""
         return all(slot.is_overdue is not None and slot.is_overdue() for slot in self._compartment.holders)
 
     async def wait(self, timeout_s: float | None = None) -> bool:
-        """Returns whether the slot is held. After a timeout it keeps its place in the queue."""
+        """Wait for the slot and return whether it is held. After a timeout, it stays in the queue."""
         if not self.granted.done():
             await asyncio.wait([self.granted], timeout=timeout_s)
         return self.is_held
 
     def release(self, *_: object) -> None:
-        """Free the slot, or leave the queue. It may be called twice, and as the callback of a future."""
+        """Free the slot or leave the queue. Idempotent, and usable as a future's done callback."""
         self.is_overdue = None
         self._compartment.holders.discard(self)
         self._compartment.waiters.pop(self, None)
         self._compartment.grant_free_slots()
 
     def release_after(self, jobs: "list[asyncio.Future[Any]]") -> None:
-        """A thread cannot be cancelled. So it keeps its slot until it returns, also if nobody waits for it."""
+        """Release once all jobs finish. A thread cannot be cancelled, so it keeps its slot even if nobody awaits it."""
         if all(job.done() for job in jobs):
             self.release()
         else:
@@ -72,7 +72,7 @@ class Slot:
 
 
 class Bulkhead:
-    """The slots of all tools for one kind of function. Each event loop has its own, so no lock is needed."""
+    """Hands out slots per tool and nesting depth. State is separate for each event loop, so no lock is needed."""
 
     def __init__(self) -> None:
         self._compartments: WeakValueDictionary[Hashable, _Compartment] = WeakValueDictionary()

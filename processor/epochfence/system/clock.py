@@ -1,8 +1,8 @@
-"""The processor's own clock."""
+"""Wall-clock time."""
 
 import time
 
 
 def wall_clock_ms() -> int:
-    """Milliseconds since 1970."""
+    """Return Unix time in milliseconds."""
     return time.time_ns() // 1_000_000

@@ -1,4 +1,4 @@
-"""Limits the processor time of a block."""
+"""Limit the CPU time of a block, to stop runaway regular expressions."""
 
 import signal
 import threading
@@ -7,14 +7,14 @@ from contextlib import contextmanager
 
 
 class TooSlowError(Exception):
-    """A block has used up its time."""
+    """The block exceeded its CPU time limit."""
 
 
 @contextmanager
 def cpu_limit(limit_s: float) -> Iterator[None]:
-    """Raise TooSlowError in a block that uses more processor time than the limit. In other threads there is no limit.
+    """Raise TooSlowError once the block has used `limit_s` of CPU time. Has no effect outside the main thread.
 
-    `re` holds the interpreter while it matches, but it runs signal handlers. Only the main thread gets signals.
+    This uses a signal because `re` holds the GIL while matching, but still runs signal handlers.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -29,5 +29,4 @@ def cpu_limit(limit_s: float) -> Iterator[None]:
 
 
 def _stop(*_: object) -> None:
-    """The handler of the timer's signal. It ends the block that is running."""
     raise TooSlowError

@@ -1,6 +1,6 @@
-"""Starts a process that outlives the program, such as the processor of a file or the daemon of the MCP proxy.
+"""Start a daemon that outlives this program, such as a file log's processor or the MCP proxy.
 
-The new process reports whether it is ready through a pipe, and then closes the pipe.
+The daemon reports whether it started successfully by writing to a pipe and closing it.
 """
 
 import os
@@ -24,11 +24,8 @@ def start_module(
     cwd: str | None = None,
     env: Mapping[str, str] | None = None,
 ) -> "subprocess.Popen[bytes]":
-    """Run `python -m MODULE` in a session of its own, so that Ctrl-C and the end of the terminal do not reach it.
-
-    The process has no input, and gets the descriptors in `inherited`. Raises OSError.
-    """
-    # With -P no file in the working directory can replace a module.
+    """Run `python -m MODULE` in a new session, so that it survives Ctrl-C and a closed terminal. May raise OSError."""
+    # -P stops files in the working directory from shadowing modules.
     command = [sys.executable, "-P", "-m", module, *arguments]
     return subprocess.Popen(
         command,
@@ -43,7 +40,7 @@ def start_module(
 
 
 def read_report(pipe: int, timeout_s: float) -> str:
-    """Read a pipe until all its writers have closed it. Raises TimeoutError if that takes longer than `timeout_s`."""
+    """Read the pipe to EOF. Raise TimeoutError after `timeout_s`."""
     report = b""
     until_s = time.monotonic() + timeout_s
     readable = select.poll()  # `select.select` refuses descriptors above 1,023

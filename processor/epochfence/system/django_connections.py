@@ -1,6 +1,7 @@
-"""Django keeps a database connection for each thread, and recycles it only around a request.
+"""Recycle Django's database connections in threads that run users' tools.
 
-Without the same care, a worker thread would keep a dead connection for ever, or never return one to Django's pool.
+Django keeps one connection per thread and recycles it only at request boundaries. Worker threads see no requests, so
+they would otherwise keep a dead connection forever, or never return one to Django's pool.
 """
 
 import sys
@@ -8,14 +9,15 @@ from contextlib import suppress
 
 
 def close_old_connections() -> None:
-    """Recycle this thread's connections, if the program uses Django. An error must not change a tool's outcome."""
+    """Recycle this thread's connections if Django is loaded. Errors are ignored, so they cannot fail a tool."""
     database = sys.modules.get("django.db")
     if database is not None:
-        with suppress(Exception):  # Django may also be imported and not be configured
+        # Django may be imported but not configured.
+        with suppress(Exception):
             database.close_old_connections()
 
 
 async def close_connections_broken_by(error: Exception) -> None:
-    """Outside of a request, Django's async ORM works in a thread of asgiref whose connections nobody recycles."""
+    """After a Django database error, recycle the connections of the asgiref thread that runs async ORM queries."""
     if isinstance(error, getattr(sys.modules.get("django.db"), "Error", ())):
         await sys.modules["asgiref.sync"].sync_to_async(close_old_connections)()

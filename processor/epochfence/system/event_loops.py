@@ -1,4 +1,4 @@
-"""Reaches an event loop from a thread that does not run it."""
+"""Call into an event loop from another thread."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -9,7 +9,6 @@ Value = TypeVar("Value")
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
-    """The event loop of this thread, if one runs."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
@@ -19,10 +18,10 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 def wait_for_coroutine(
     work: Coroutine[Any, Any, Value], loop: asyncio.AbstractEventLoop, *, closed_error: type[Exception]
 ) -> Value:
-    """Run `work` in the event loop of another thread, and block this thread until it returns or raises.
+    """Run the coroutine on another thread's event loop and block until it finishes.
 
-    Raises `closed_error` if the loop is closed, or if it cancels the work because it ends. An exception that interrupts
-    the wait, such as KeyboardInterrupt, cancels the work.
+    Raises `closed_error` if the loop is closed or cancels the coroutine while shutting down. If the wait is
+    interrupted, for example by KeyboardInterrupt, the coroutine is cancelled.
     """
     try:
         future = asyncio.run_coroutine_threadsafe(work, loop)

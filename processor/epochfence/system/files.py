@@ -1,4 +1,4 @@
-"""Writes files so that a reader, a crash or a full disk never leaves half of one."""
+"""Atomic and durable file writes."""
 
 import fcntl
 import os
@@ -11,10 +11,10 @@ _AS_THE_UMASK_SAYS = 0o666
 
 
 def replace_file(path: Path, text: str, *, private: bool = False, durable: bool = False) -> None:
-    """Write a text file completely or not at all. Raises OSError, and then the old file is unchanged.
+    """Write a text file atomically, by renaming a temporary file over it. A failed write leaves the old file intact.
 
-    The text goes into a new file beside `path`, which then takes its name. Only the owner can read a `private` file.
-    Any other file keeps the permissions that it had. A `durable` file also survives a loss of power.
+    `private` restricts the file to its owner. Otherwise existing permissions are preserved. `durable` syncs it to disk,
+    so that it survives a power failure. May raise OSError.
     """
     beside = path.with_name(f".{path.name}.{os.urandom(4).hex()}.new")
     mode = _ONLY_THE_OWNER if private else _AS_THE_UMASK_SAYS
@@ -37,7 +37,7 @@ def replace_file(path: Path, text: str, *, private: bool = False, durable: bool 
 
 
 def sync_to_disk(path: Path) -> None:
-    """Wait until the content of a file, or the names in a folder, are on the disk. Raises OSError."""
+    """Flush a file's contents or a directory's entries to disk. May raise OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         if path.is_file() and hasattr(fcntl, "F_FULLFSYNC"):  # on macOS a plain fsync does not reach the disk

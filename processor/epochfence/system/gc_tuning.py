@@ -1,11 +1,8 @@
-"""Makes Python's garbage collector look for cycles less often."""
+"""Garbage collector tuning for processes that hold many call records."""
 
 import gc
 
 
 def spare_the_collector() -> None:
-    """Look for cycles less often. The calls in memory are never part of a cycle.
-
-    With the default the collector took a fifth of the time.
-    """
+    """Raise the GC thresholds. Call records form no cycles, and with the defaults the GC took 20% of the run time."""
     gc.set_threshold(100_000, 50, 100)

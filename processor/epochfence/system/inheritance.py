@@ -1,4 +1,7 @@
-"""What this process has inherited from its parent."""
+"""Inspect what this process inherited from its parent: environment, file descriptors and attributes.
+
+The MCP proxy uses this so that a server started by its daemon runs as if the client had started it directly.
+"""
 
 import os
 import resource
@@ -7,12 +10,13 @@ from pathlib import Path
 
 MOST_FILES = 64
 _INHERITED_STATUS = ("Cap", "NoNewPrivs", "Seccomp", "Cpus_allowed:")
-_UMASK = os.umask(0o077)  # it can only be read by setting it, so do that before any thread runs
+# The umask can only be read by setting it, so do that at import, before threads start.
+_UMASK = os.umask(0o077)
 os.umask(_UMASK)
 
 
 def inherited_environment(without: str) -> dict[str, str]:
-    """The environment as the parent has given it. Python adds LC_CTYPE if there is no locale (PEP 538)."""
+    """Return the environment without the variable `exclude`, and without an LC_CTYPE that Python added (PEP 538)."""
     environment = {name: value for name, value in os.environ.items() if name != without}
     with suppress(OSError):
         if b"\0LC_CTYPE=" not in b"\0" + Path("/proc/self/environ").read_bytes():
@@ -21,7 +25,7 @@ def inherited_environment(without: str) -> dict[str, str]:
 
 
 def inherited_files() -> list[int]:
-    """The descriptors that the parent has passed, besides the standard ones. Python's own are not inheritable."""
+    """Return the inherited descriptors above stderr. Python's own are non-inheritable, and so are skipped."""
     descriptors = []
     for number in (int(path.name) for path in Path("/dev/fd").glob("*")):
         with suppress(OSError):
@@ -31,7 +35,7 @@ def inherited_files() -> list[int]:
 
 
 def process_attributes() -> list[object]:
-    """What only a child can get from this process: its umask, priority, groups, limits and sandbox."""
+    """Return the attributes that pass only to child processes: umask, priority, groups, limits and sandboxing."""
     facts: list[object] = [_UMASK, os.getpriority(os.PRIO_PROCESS, 0), os.getegid(), sorted(os.getgroups())]
     facts += [resource.getrlimit(getattr(resource, name)) for name in dir(resource) if name.startswith("RLIMIT_")]
     with suppress(OSError):  # only Linux has these

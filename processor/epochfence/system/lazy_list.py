@@ -1,4 +1,4 @@
-"""A list that costs nothing unless it is read."""
+"""A lazily computed list."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
@@ -7,7 +7,7 @@ Item = TypeVar("Item")
 
 
 class LazyList(Sequence[Item]):
-    """The result of `make`, which is called at the first access."""
+    """A read-only sequence that calls `factory` on first access and caches the result."""
 
     def __init__(self, make: Callable[[], list[Item]]) -> None:
         self._make = make

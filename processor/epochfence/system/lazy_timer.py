@@ -1,8 +1,8 @@
-"""A timer that costs little if it is cancelled soon, as nearly every time limit of a fenced call is.
+"""A timer that is cheap to cancel early, which is what happens to nearly every timeout.
 
-A timer of the event loop takes about twenty function calls to set and to cancel. A lazy timer first waits in a list.
-A quarter of a second after the list was begun, each timer that is still there becomes a timer of the event loop. A
-timer that is due before that becomes one at once, so every timer fires on time.
+Scheduling and cancelling an asyncio timer takes about twenty function calls. A lazy timer only joins a per-loop batch.
+After `_DEFER_S`, the timers left in the batch are scheduled for real. A timer due sooner than that is scheduled
+immediately, so none fires late.
 """
 
 import asyncio
@@ -13,11 +13,11 @@ from weakref import WeakKeyDictionary
 _LAZY_S = 0.25
 
 _lists: "WeakKeyDictionary[asyncio.AbstractEventLoop, dict[LazyTimer, None]]" = WeakKeyDictionary()
-"""For each event loop: the timers that the loop does not know yet, oldest first."""
+"""Each loop's unscheduled timers. The inner dict serves as an ordered set."""
 
 
 class LazyTimer:
-    """Calls `callback` at `when_s` on the clock of the running event loop, in the present context."""
+    """Calls `callback` at event loop time `when_s`, with the current context variables."""
 
     __slots__ = ("_callback", "_context", "_handle", "_list", "_when_s")
 
@@ -35,14 +35,15 @@ class LazyTimer:
         self._list[self] = None
 
     def cancel(self) -> None:
-        """Do not call the callback. This does nothing after the call, or for a second time."""
+        """Cancel the timer. Does nothing if it has already fired or been cancelled."""
         if self._handle is None:
             self._list.pop(self, None)
         else:
             self._handle.cancel()
 
     def _set_in(self, loop: asyncio.AbstractEventLoop) -> None:
-        if self._when_s <= loop.time():  # a timer would come after the callbacks that are ready later
+        # If already due, use call_soon: with call_at, callbacks queued after this one would run first.
+        if self._when_s <= loop.time():
             self._handle = loop.call_soon(self._callback, context=self._context)
         else:
             self._handle = loop.call_at(self._when_s, self._callback, context=self._context)
@@ -50,7 +51,8 @@ class LazyTimer:
 
 def _begin_list(loop: asyncio.AbstractEventLoop) -> dict[LazyTimer, None]:
     _lists[loop] = {}
-    loop.call_later(_LAZY_S, _set_listed_timers, loop, context=Context())  # it belongs to no caller
+    # The batch is shared, so it must not capture the first caller's context.
+    loop.call_later(_LAZY_S, _set_listed_timers, loop, context=Context())
     return _lists[loop]
 
 

@@ -1,6 +1,6 @@
-"""Names for annotations whose modules are slow to import, or belong to an extra.
+"""Annotate with types from slow or optional modules without importing them up front.
 
-A name that is only imported under `TYPE_CHECKING` makes `typing.get_type_hints` fail. Frameworks call that function.
+Importing under `TYPE_CHECKING` is not enough, because frameworks call `typing.get_type_hints`, which would then fail.
 """
 
 from importlib import import_module
@@ -8,8 +8,8 @@ from typing import Any, ForwardRef
 
 
 def lazy_type(module: str, name: str) -> Any:
-    """A stand-in for a type in annotations. Its module is imported when an annotation is evaluated."""
-    # The expression needs no globals, because Python 3.14 evaluates it in those of the annotated function.
+    """Return a forward reference that imports `module.name` when the annotation is evaluated."""
+    # The expression must be self-contained: Python 3.14 evaluates it in the annotated function's globals.
     this_module = f"__import__('importlib').import_module({__name__!r})"
     return ForwardRef(f"{this_module}._imported({module!r}, {name!r})")
 

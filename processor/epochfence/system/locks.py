@@ -1,7 +1,7 @@
-"""Locks between the processes of one machine.
+"""Exclusive inter-process locks based on `flock`.
 
-A lock belongs to an open file or folder, and a child process that inherits the descriptor shares it. The system
-releases the lock when the last descriptor is closed, so a process that is killed leaves no lock behind.
+A child process that inherits the descriptor shares the lock. The kernel releases it when the last descriptor closes, so
+a killed process leaves no stale lock.
 """
 
 import fcntl
@@ -13,7 +13,7 @@ from typing import IO, Any
 
 
 def try_lock(file: int | IO[Any]) -> bool:
-    """Take the lock of an open file. Returns False at once if another opening of the file has the lock."""
+    """Try to lock the file without blocking, and return whether that succeeded."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -22,18 +22,17 @@ def try_lock(file: int | IO[Any]) -> bool:
 
 
 def wait_for_lock(file: int | IO[Any]) -> None:
-    """Take the lock of an open file. This blocks while another opening of the file has the lock."""
     fcntl.flock(file, fcntl.LOCK_EX)
 
 
 def unlock(file: int | IO[Any]) -> None:
-    """Release the lock, also for a child process that shares the descriptor."""
+    """Release the lock, including for child processes that share the descriptor."""
     fcntl.flock(file, fcntl.LOCK_UN)
 
 
 @contextmanager
 def folder_locked(folder: Path) -> Iterator[None]:
-    """Wait for the lock of a folder, and hold it during the block. Raises OSError if the folder cannot be opened."""
+    """Hold a lock on the directory, blocking until it is free. Raise OSError if it cannot be opened."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         wait_for_lock(descriptor)

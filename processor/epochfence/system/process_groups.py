@@ -1,7 +1,7 @@
-"""Starts a program on behalf of another process, in a process group of its own, and ends such a group.
+"""Start and stop subprocesses, such as MCP servers, in their own process groups.
 
-The group keeps a *pid file* locked through an inherited descriptor. So another process can end it after its parent
-was killed, and sends no signal to a pid that is in use again.
+Each group holds a lock on a pid file through an inherited descriptor. If its parent is killed, another process can use
+the lock to tell whether the group is still alive, and stop it without signalling a reused pid.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from typing import BinaryIO
 from epochfence.system.locks import try_lock, wait_for_lock
 
 _PATIENCE_S = 2.0
-"""The wait after each way of ending a group."""
+"""How long to wait for an exit before escalating to the next signal."""
 _POLL_S = 0.02
 _CHUNK_BYTES = 1 << 16
 
@@ -34,10 +34,10 @@ async def start_group(
     pid_files: Path | None,
     line_bytes: int,
 ) -> asyncio.subprocess.Process:
-    """Start a program with pipes for its input and output. Raises OSError and ValueError.
+    """Start a command with piped stdin and stdout. May raise OSError or ValueError.
 
-    `files` maps each further descriptor of the program to one of this process. `errors` gets its standard error, and
-    is closed at its end. `pid_files` is the folder for its pid file.
+    `fd_map` maps extra descriptor numbers in the child to descriptors of this process. The child's standard error is
+    copied to `stderr`, which is closed at EOF.
     """
     with ExitStack() as stack:
 
@@ -47,7 +47,9 @@ async def start_group(
 
         copies = {}
         for number, descriptor in files.items():
-            closed_later(fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, number))  # no pipe below may get this number
+            # Occupy the target number if it is free, so that none of the pipes created below gets it.
+            closed_later(fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, number))
+            # Copy the source above all target numbers, so that one dup2 in the child cannot clobber another's source.
             copies[number] = closed_later(fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, max(files) + 1))
         pid_file = None if pid_files is None else closed_later(_new_pid_file(pid_files))
         process = await asyncio.create_subprocess_exec(
@@ -68,7 +70,7 @@ async def start_group(
 
 
 async def end_group(pid: int, has_ended: Callable[[], bool]) -> bool:
-    """Wait for a group's end, then send SIGTERM, then SIGKILL. Returns whether it has ended."""
+    """Wait for the group to exit, escalating to SIGTERM and then SIGKILL. Return whether it exited."""
     for stop_signal in (None, signal.SIGTERM, signal.SIGKILL):
         if stop_signal is not None and pid > 0:
             with suppress(ProcessLookupError, PermissionError):
@@ -81,7 +83,7 @@ async def end_group(pid: int, has_ended: Callable[[], bool]) -> bool:
 
 
 async def end_orphaned_group(pid_file: Path) -> None:
-    """End the group of a pid file, and delete the file."""
+    """Stop the group recorded in a pid file, and delete the file once it has exited."""
     with pid_file.open() as file:
         if await end_group(int(file.read() or 0), partial(try_lock, file)):
             pid_file.unlink()
@@ -100,7 +102,7 @@ def _renumber(files: dict[int, int]) -> None:
 
 
 def _pipe_to(target: BinaryIO) -> int:
-    """A descriptor whose bytes a thread copies to `target`. If that has no reader, the writer gets no SIGPIPE."""
+    """Return a pipe's write end that a thread forwards to `target`, shielding the writer from SIGPIPE."""
     read_end, write_end = os.pipe()
 
     def copy() -> None:

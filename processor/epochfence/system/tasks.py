@@ -1,4 +1,4 @@
-"""Background tasks, and a wait for an event that has a time limit."""
+"""Small asyncio helpers for background tasks and timed waits."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -11,10 +11,9 @@ Result = TypeVar("Result")
 
 
 class RunningTasks(set["asyncio.Task[Any]"]):
-    """The tasks that have not ended. The event loop alone would not keep them from the garbage collector."""
+    """Holds strong references to unfinished tasks, since the event loop keeps only weak ones."""
 
     def spawn(self, work: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
-        """Run work in a task, which is in this set until it ends."""
         task = asyncio.create_task(work)
         self.add(task)
         task.add_done_callback(self.discard)
@@ -22,12 +21,12 @@ class RunningTasks(set["asyncio.Task[Any]"]):
 
 
 async def wait_for_event(event: asyncio.Event, longest_s: float) -> None:
-    """Wait until the event is set, or the time is over."""
+    """Wait until the event is set. Return silently on timeout."""
     with suppress(TimeoutError):
         async with timeout(longest_s):
             await event.wait()
 
 
 async def first_of(*futures: "asyncio.Future[Any]", timeout_s: float | None = None) -> None:
-    """Wait until one of the futures is done, or the time is over. None of them is cancelled."""
+    """Wait until any future is done or the timeout expires, without cancelling any of them."""
     await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)

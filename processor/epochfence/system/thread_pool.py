@@ -1,12 +1,12 @@
-"""A pool of threads that still works while the program ends.
+"""A thread pool that keeps working during interpreter shutdown.
 
-A fence undoes late effects when it is closed, and that is often in an `atexit` handler. Python is in the way twice:
+Closing a `Fence` runs pending undos, often from an `atexit` handler. The standard executor cannot do that:
 
-1. When the main thread returns, every ThreadPoolExecutor refuses new work.
-2. Python 3.12 also refuses new threads: in `atexit` handlers, and before 3.12.3 as soon as the main thread returns.
+1. ThreadPoolExecutor rejects new work once the main thread has returned.
+2. Python 3.12 cannot start threads in `atexit` handlers, or (before 3.12.3) at all after the main thread has returned.
 
-So these threads are daemons, which Python leaves alone until the last handler has run. On Python 3.12 some spare
-threads are started in advance.
+So this pool uses daemon threads, which run until the last handler has finished. On 3.12 it can fall back on spare
+threads that were started in advance.
 """
 
 import atexit
@@ -34,7 +34,7 @@ _SPARE_THREADS = 8 if sys.version_info[:2] == (3, 12) else 0
 
 
 class _Process:
-    """The state that all pools of a process share. A forked process begins anew, because it has none of the threads."""
+    """Shutdown state shared by all pools. It is reset after a fork, since the child has none of the threads."""
 
     def __init__(self) -> None:
         self.begin()
@@ -51,14 +51,14 @@ class _Process:
         self._for_spares: SimpleQueue[Callable[[], None]] = SimpleQueue()
 
     def _end(self) -> None:
-        """Close what a later `atexit` handler has opened. The end must not cut a tool or a write in two."""
+        """Close whatever other `atexit` handlers left open, then wait so that exit does not interrupt running jobs."""
         while self.closers:
             self.closers.pop()()
         left_s = None if self.waits_until_s is None else max(0, self.waits_until_s - time.monotonic())
         wait(self.running.copy(), left_s)
 
     def watch_for_the_end(self) -> None:
-        """A process of `multiprocessing` runs no `atexit` handlers, but it waits for its threads."""
+        """Emulate `atexit` in a `multiprocessing` child, which skips those handlers but joins non-daemon threads."""
         processes = sys.modules.get("multiprocessing")
         if self._watcher is None and processes is not None and processes.parent_process() is not None:
             self._watcher = threading.Thread(target=self._end_after_all_threads, name="epochfence-end", daemon=False)
@@ -86,7 +86,7 @@ class _Process:
             self._free.release()
 
     def start(self, target: Callable[[], None], name: str) -> None:
-        """Run a function in a new thread, or in a spare one. Raises RuntimeError if there is none."""
+        """Run `target` in a new thread, or in a spare one during shutdown. Raise RuntimeError if both fail."""
         try:
             threading.Thread(target=target, name=name, daemon=True).start()
         except RuntimeError as error:
@@ -99,18 +99,18 @@ _process = _Process()
 
 
 def limit_wait_at_exit(seconds: float | None) -> None:
-    """Let the end of the program wait for running jobs only until so many seconds from now. None is no limit."""
+    """Set a deadline, `seconds` from now, after which exit no longer waits for running jobs. None removes it."""
     _process.waits_until_s = None if seconds is None else time.monotonic() + seconds
 
 
 def keep_spare_threads() -> None:
-    """Start the threads that the pools may need while the program ends."""
+    """Pre-start the threads that pools may need during shutdown."""
     _process.keep_spares()
 
 
 @contextmanager
 def closed_at_the_end(close: Callable[[], None]) -> Iterator[None]:
-    """If the program ends before this block does, `close` is called."""
+    """Call `close` if the program exits while this block is still active."""
     atexit.register(close)
     _process.closers.append(close)
     _process.watch_for_the_end()
@@ -127,11 +127,11 @@ def _is_at_exit(error: RuntimeError) -> bool:
 
 
 class ThreadPool(ThreadPoolExecutor):
-    """A pool of daemon threads, which also takes work in an `atexit` handler.
+    """A pool of daemon threads that accepts work even in `atexit` handlers.
 
-    It inherits from ThreadPoolExecutor only because an event loop accepts no other as its default. With one
-    thread, the jobs run in their order. A job gets the thread that was busy last, so few threads hold thread-local
-    connections, and the others retire. The last thread ends after `shutdown`, or when the pool is forgotten.
+    It subclasses ThreadPoolExecutor only because `loop.set_default_executor` requires that. With one thread, jobs run
+    in order. Idle threads are reused LIFO, so few hold thread-local connections and the rest time out. The last thread
+    exits on `shutdown` or when the pool is garbage collected.
     """
 
     def __init__(self, most_threads: int, name: str) -> None:
@@ -141,18 +141,18 @@ class ThreadPool(ThreadPoolExecutor):
     def submit(
         self, work: Callable[Parameters, Value], /, *args: Parameters.args, **named: Parameters.kwargs
     ) -> "Future[Value]":
-        """Run a function in a thread of the pool. Raises RuntimeError if the system gives none. Then it never runs."""
+        """Schedule the function. If no thread can be started, raise RuntimeError and never run it."""
         future: Future[Value] = Future()
         self._workers.assign((future, partial(work, *args, **named)))
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Take no more jobs. Waiting jobs still run, also with `cancel_futures`."""
+        """Stop accepting jobs. Queued jobs still run: `cancel_futures` is ignored."""
         self._workers.shut_down(wait=wait)
 
 
 class _Workers:
-    """The threads of a pool, each with an inbox. They do not refer to the pool, so that it can be collected."""
+    """A pool's threads, each identified by its inbox. Separate from the pool so that they do not keep it alive."""
 
     def __init__(self, max_threads: int, name: str) -> None:
         self._max_threads = max_threads
@@ -176,7 +176,7 @@ class _Workers:
                 self._backlog.append(job)
 
     def close(self) -> None:
-        """This takes no lock, because the garbage collector may call it in a thread that holds the lock."""
+        """Tell idle threads to exit. Lock-free, because the garbage collector may call it while the lock is held."""
         self._is_closed = True
         for inbox in self._idle.copy():
             inbox.put(None)
@@ -208,7 +208,7 @@ class _Workers:
             self._thread_ended.notify_all()
 
     def _wait_for_job(self, inbox: _Inbox) -> "_Job | None":
-        """None ends the thread. The last one never retires, because Python 3.12 starts no other at exit."""
+        """Return the next job, or None to exit. The last thread stays, as 3.12 could not replace it at exit."""
         with suppress(Empty):
             return inbox.get(timeout=_MAX_IDLE_S)
         with self._lock:
@@ -219,13 +219,14 @@ class _Workers:
         return inbox.get()
 
     def _release(self, inbox: _Inbox) -> None:
-        """Give a thread whose job has ended the next one, or mark it as idle."""
+        """Give the worker the next queued job, or mark it idle."""
         with self._lock:
             if self._backlog:
                 inbox.put(self._backlog.popleft())
                 return
             self._idle.append(inbox)
-            if self._is_closed:  # read after the append, so that either this or `close` ends the thread
+            # Check after the append, so that either this or a concurrent `close` stops the thread.
+            if self._is_closed:
                 inbox.put(None)
 
 
@@ -238,7 +239,9 @@ def _run(future: "Future[Any]", work: Callable[[], Any], release: Callable[[], N
         tell = partial(future.set_result, work())
     except BaseException as error:  # noqa: BLE001 - the future raises it
         tell = partial(future.set_exception, error)
-    release()  # before the result, so that the caller's next job needs no new thread
+    # Free the worker before resolving the future, so that the caller's next job can reuse it.
+    release()
     _process.running.discard(future)
     tell()
-    del tell, future, work  # an error's traceback refers to this frame
+    # Avoid a reference cycle through the exception's traceback, which holds this frame.
+    del tell, future, work

@@ -1,7 +1,7 @@
-"""The pools of threads. Each kind of work has its own, so that the fence's work never waits behind a user's function.
+"""Separate thread pools for each kind of blocking work, so that internal I/O never queues behind user code.
 
-`asyncio.to_thread` has one pool for the whole program, with six threads on two cores. Six blocking tools would stop the
-journal, and with it all other calls until their deadlines.
+`asyncio.to_thread` shares one pool, which has six threads on two cores. Six blocked tools would then stall journal
+writes, and every other call would time out.
 """
 
 import asyncio
@@ -22,11 +22,11 @@ Parameters = ParamSpec("Parameters")
 _MAX_THREADS = 256
 
 DEPTH: ContextVar[int] = ContextVar("epochfence_depth", default=0)
-"""The number of users' functions in our threads within which the present code was called."""
+"""How many user functions, each running in one of these threads, enclose the current code."""
 
 
 class Threads:
-    """A pool of threads. A forked process gets a new one, because the threads of its parent do not exist there."""
+    """Runs functions in a thread pool for asyncio callers. The pool is recreated after a fork."""
 
     def __init__(self, name: str, max_threads: int = _MAX_THREADS) -> None:
         self._name = name
@@ -38,19 +38,22 @@ class Threads:
         self.pool = ThreadPool(self._max_threads, self._name)
 
     def start(self, work: Callable[[], Value]) -> "asyncio.Future[Value]":
-        """Run a function with the present context variables. Raises ClusterError if the system gives no thread."""
+        """Run the function with the current context variables. Raise ClusterError if no thread can be started."""
         with starting_a_thread():
             return asyncio.get_running_loop().run_in_executor(self.pool, copy_context().run, work)
 
 
 class UserThreads(Threads):
-    """For users' functions. None may wait after its last check, so there is no queue: take a slot before the check."""
+    """An unbounded runner for user functions, which must start as soon as the caller has checked that they may.
+
+    To limit concurrency, acquire a `Bulkhead` slot before that check.
+    """
 
     def __init__(self, name: str) -> None:
         super().__init__(name, max_threads=sys.maxsize)
 
     def start(self, work: Callable[[], Value]) -> "asyncio.Future[Value]":
-        """Run a function at once, as a web server runs a request."""
+        """Start the function immediately, recycling Django connections around it as a web request would."""
         return super().start(partial(_run_as_request, work))
 
 
@@ -64,22 +67,23 @@ def _run_as_request(work: Callable[[], Value]) -> Value:
 
 
 _client_threads = Threads("epochfence-client")
-"""For the clients' own blocking work: a journal, a view's database, a request to the cluster."""
+"""For internal blocking I/O: journals, local databases and cluster requests."""
 digest_threads = Threads("epochfence-digest", max_threads=4)
-"""For the slow digests of secrets. Few, because each digest takes a core and 4 MiB."""
+"""For slow hashing of secrets. Kept small, because each hash uses a core and 4 MiB."""
 callback_threads = UserThreads("epochfence-callback")
-"""For undos, lookups, alert callbacks, and the plain functions that a `ToolLoop` calls."""
+"""For undos, lookups, alert callbacks, and the unfenced functions that a `ToolLoop` calls."""
 
 
 async def in_thread(work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs) -> Value:
-    """Run a function in a thread of the clients. Raises ClusterError if the system gives none."""
+    """Like `asyncio.to_thread`, but in the internal pool. Raise ClusterError if no thread can be started."""
     running = _client_threads.start(partial(work, *args, **named))
     try:
         return await running
     finally:
-        del running  # a cancellation's traceback refers to this frame, and must not keep a result that nobody got
+        # A CancelledError's traceback holds this frame, and would keep the undelivered result alive.
+        del running
 
 
 def is_client_pool(executor: object) -> bool:
-    """Whether this is a pool of this module. No fenced tool runs in these."""
+    """Return whether the executor is one of this module's three pools, which never run fenced tools."""
     return any(executor is each.pool for each in (_client_threads, digest_threads, callback_threads))

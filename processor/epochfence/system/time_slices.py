@@ -1,4 +1,4 @@
-"""Divides long work in the application's event loop, so that its other tasks keep running."""
+"""Split CPU-bound work into time slices, so that it does not block the application's event loop."""
 
 import asyncio
 import time
@@ -13,9 +13,9 @@ _SLICE_S = 0.0003
 
 
 async def map_chunks(function: Callable[[list[Item]], Result], items: list[Item]) -> list[Result]:
-    """Call `function` with a few items at a time, and yield to the event loop after each time slice.
+    """Apply `function` to small chunks of `items`, yielding to the event loop after each time slice.
 
-    A slice lasts as long as the pause before it, or longer. So a busy loop cannot starve the work.
+    Each slice lasts at least as long as the preceding yield did, so a busy loop cannot starve this work.
     """
     results = []
     slice_ends_s = time.perf_counter() + _SLICE_S
@@ -28,14 +28,14 @@ async def map_chunks(function: Callable[[list[Item]], Result], items: list[Item]
 
 
 async def map_items(function: Callable[[Item], Result], items: list[Item]) -> list[Result]:
-    """As `map_chunks`, with a call for each item."""
+    """Like `map_chunks`, but call `function` once per item."""
     results: list[Result] = []
     await map_chunks(lambda chunk: results.extend(map(function, chunk)), items)
     return results
 
 
 async def _pause() -> float:
-    """Let other tasks run. Returns the seconds that this took."""
+    """Let other tasks run, and return the elapsed seconds."""
     began_s = time.perf_counter()
     await asyncio.sleep(0)
     return time.perf_counter() - began_s

@@ -1,1 +1,1 @@
-"""Text that users type (`input.py`), and text that a terminal shows them (`printable.py`)."""
+"""Text utilities: decoding user input, escaping terminal output, masking secrets and writing TOML."""

@@ -1,6 +1,7 @@
-"""Reads text that users type and save: it handles byte order marks and all line ends, and limits the length.
+"""Read user-written text: events on stdin, trace files and settings.
 
-Events on standard input, trace files and settings are all read here. Records from Kafka are not text (see `wire/`).
+Accepts UTF-8 and UTF-16 with any line endings, and enforces size limits. In the streaming functions, None means "no
+input available yet" and is passed through, so that the consumer can do other work.
 """
 
 import codecs
@@ -13,27 +14,26 @@ from typing import BinaryIO
 from epochfence.errors import UsageError
 
 CONFIG_VARIABLE = "EPOCHFENCE_CONFIG"
-"""The variable that names the settings file. The default is epochfence.toml in the working directory."""
+"""The environment variable with the path of the settings file (default: ./epochfence.toml)."""
 LINE_MAX_BYTES = 16 << 20
-"""The longest line. Any event that fits its topic is shorter, even with each byte written as \\u0000."""
+"""Enough for any event that fits its topic, even if every byte is JSON-escaped."""
 FILE_MAX_BYTES = 16 << 20
-"""The longest file that is read at once, such as settings."""
 BLANK_LINES_MAX = 100_000
-"""The most blank lines at the end of a text."""
+"""The limit on consecutive blank lines."""
 NUL_CAUSE = "it has NUL characters, as UTF-16 without a byte order mark has: save it as UTF-8"
 _CHUNK_BYTES = 1 << 16
 _MARK = codecs.BOM_UTF8
 _DOS_END = b"\x1a"
-"""`copy a+b c` on Windows adds this to the end of a text."""
+"""Ctrl-Z, which `copy a+b c` appends on Windows."""
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 class TextError(ValueError):
-    """The reason why a text or a line cannot be read."""
+    """The input is wrongly encoded or too long."""
 
 
 def decoded(text: bytes) -> str:
-    """A whole text: UTF-8 with or without a byte order mark, or UTF-16 with one. Raises TextError."""
+    """Decode UTF-8 (with or without a BOM) or UTF-16 (with a BOM). Raise TextError for anything else."""
     encoding = "utf-16" if text.startswith(_UTF_16_MARKS) else "utf-8-sig"
     try:
         found = text.decode(encoding)
@@ -46,7 +46,7 @@ def decoded(text: bytes) -> str:
 
 
 def at_home(path: Path) -> Path:
-    """The path with the home directory in place of a `~` at its beginning, if no shell has replaced it."""
+    """Expand a leading `~`. Raise UsageError if the home directory is unknown."""
     try:
         return path.expanduser()
     except RuntimeError:
@@ -54,10 +54,7 @@ def at_home(path: Path) -> Path:
 
 
 def read_file(path: Path) -> str:
-    """The text of a file that a user writes. Each line ends with a line feed.
-
-    Raises UsageError with the name of the file if it cannot be read.
-    """
+    """Read a text file, normalizing line endings to LF. Raise UsageError, naming the file, on failure."""
     try:
         with path.open("rb") as file:
             text = file.read(FILE_MAX_BYTES + 1)
@@ -71,10 +68,9 @@ def read_file(path: Path) -> str:
 
 
 def lines_of(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
-    """The lines of a text that comes in chunks, in UTF-8 and without line ends.
+    """Yield UTF-8 lines without their LF, CR or CRLF endings, dropping trailing blank lines.
 
-    Lines end with a line feed, a carriage return, or both. Blank lines at the end are left out, others are kept. A None
-    among the chunks is passed on. Raises TextError for a line that is too long.
+    Raises TextError if a line is too long.
     """
     blank = 0
     for line in _ended(_in_utf_8(chunks)):
@@ -109,7 +105,6 @@ def _ended(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
 
 
 def _without_returns(line: bytes) -> Iterator[bytes]:
-    """The line, or several lines if carriage returns separate them."""
     line = line.rstrip(b"\r")
     if b"\r" in line:
         yield from line.split(b"\r")
@@ -118,8 +113,9 @@ def _without_returns(line: bytes) -> Iterator[bytes]:
 
 
 def _in_utf_8(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
-    """The text in UTF-8. A mark at the beginning says if it is UTF-16."""
+    """Convert the stream to UTF-8 if it starts with a UTF-16 BOM. Otherwise pass it through."""
     chunks = iter(chunks)
+    # Read just enough to detect a two-byte BOM, which may be split across chunks.
     first = b""
     for chunk in chunks:
         first += chunk or b""
@@ -131,22 +127,21 @@ def _in_utf_8(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
         yield first
         yield from chunks
         return
-    # With this, half a character makes only its own line unreadable.
+    # With surrogatepass, a lone surrogate invalidates only its own line instead of the whole stream.
     decoder = codecs.getincrementaldecoder("utf-16")("surrogatepass")
     yield decoder.decode(first).encode("utf-8", "surrogatepass")
     for chunk in chunks:
         yield None if chunk is None else decoder.decode(chunk).encode("utf-8", "surrogatepass")
     if decoder.getstate()[0]:
-        yield b"\xff"  # half a character at the end, which is not UTF-8 either
+        # The input ended mid-character. Emit invalid UTF-8 so that the last line fails to decode.
+        yield b"\xff"
 
 
 class LineInput:
-    """The lines of a file, pipe or terminal, each as soon as it arrives. See `lines_of`.
+    """Iterates over the lines of a file, pipe or terminal as they arrive.
 
-    If no input is there, `busy` says whether there is other work. If so, None comes in place of a line. Otherwise this
-    waits for input, also on a non-blocking pipe.
-
-    Raises TextError like `lines_of`, and UsageError if the descriptor cannot be read.
+    While no input is ready, it yields None if `is_busy()` is true, and otherwise blocks, even on a non-blocking pipe.
+    Raises TextError like `iter_lines`, and UsageError if the descriptor cannot be read.
     """
 
     def __init__(self, descriptor: int, busy: Callable[[], bool] = lambda: False) -> None:
@@ -176,6 +171,5 @@ class LineInput:
 
 
 def chunks_of(file: BinaryIO) -> Iterator[bytes]:
-    """A file in chunks, for `lines_of`."""
     while chunk := file.read(_CHUNK_BYTES):
         yield chunk

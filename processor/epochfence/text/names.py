@@ -1,20 +1,20 @@
-"""Splits an identifier into its English words."""
+"""Split identifiers into words, so that names can be compared across naming styles."""
 
 import re
 
 
 def words_of(name: str) -> list[str]:
-    """The words of a name. `createEntities`, `create-entities` and `create_entity` have the same words."""
+    """Split and singularize: `createEntities` and `create_entity` both give `["create", "entity"]`."""
     return [_singular(word) for word in words_as_written(name)]
 
 
 def words_as_written(name: str) -> list[str]:
-    """The words of a name in lower case, split at separators, capitals and digits."""
+    """Split at separators, capitals and digits, and lowercase the words."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+", name)]
 
 
 def _singular(word: str) -> str:
-    """The singular of an English word, by its ending alone."""
+    """Strip a regular English plural ending."""
     if word.endswith("ies") and len(word) > 4:
         return word[:-3] + "y"
     if word.endswith("s") and not word.endswith(("ss", "us", "is")) and len(word) > 2:

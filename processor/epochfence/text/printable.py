@@ -1,23 +1,23 @@
-"""Makes text from other programs safe for a terminal.
+"""Escape untrusted text for display in a terminal.
 
-Any sender can choose a call_id. Unescaped, it could overwrite the line above, hide in a direction mark, or set the
-title of the window.
+Values such as call_ids are chosen by senders. Unescaped, they could overwrite earlier output, reorder text with
+bidirectional marks, or set the window title.
 """
 
 import re
 
-# Characters that JSON does not escape but a terminal may obey: DEL, the C1 controls, and invisible marks that turn or
-# hide other text.
+# Characters that JSON leaves unescaped but a terminal may interpret: DEL, C1 controls, and bidirectional or zero-width
+# marks.
 _UNSEEN_IN_JSON = re.compile("[\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
 
 
 def printable(text: str) -> str:
-    """`text` with invisible characters escaped: controls, escapes, direction marks, line ends."""
+    """Escape all non-printable characters, including line breaks."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
 
 
 def printable_json(line: str) -> str:
-    """Escape the characters in a line of JSON that a terminal may obey. A program still reads the same value."""
+    """Escape terminal-unsafe characters in a line of JSON without changing its parsed value."""
     return _UNSEEN_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", line)

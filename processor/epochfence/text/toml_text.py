@@ -1,4 +1,4 @@
-"""Writes the keys of a config as TOML, one line each. The standard library can only read TOML."""
+"""A minimal TOML writer, since the standard library can only read TOML."""
 
 import json
 import re
@@ -7,15 +7,12 @@ from typing import Any
 
 
 def key_lines(table: Mapping[str, Any]) -> list[str]:
-    """A line for each key of a table."""
+    """Return one `key = value` line per entry."""
     return [f"{key} = {_value(value)}" for key, value in table.items()]
 
 
 def _value(value: Any) -> str:
-    """A JSON value as TOML in one line.
-
-    A text with backslashes gets single quotes, so that a pattern stays readable.
-    """
+    """Format a JSON value as inline TOML. Strings with backslashes use single quotes, to keep regexes readable."""
     if isinstance(value, Mapping):
         pairs = ", ".join(f"{as_key(name)} = {_value(part)}" for name, part in value.items())
         return f"{{ {pairs} }}" if value else "{}"
@@ -27,5 +24,5 @@ def _value(value: Any) -> str:
 
 
 def as_key(name: str) -> str:
-    """The name as a key of TOML: bare if it can be, and otherwise in quotes."""
+    """Quote the key unless it is a valid bare key."""
     return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _value(name)

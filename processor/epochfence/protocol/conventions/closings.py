@@ -1,14 +1,16 @@
-"""The OK that closes a given-up call. The fold only knows that a compensator has answered; this says what it meant.
+"""Interpret the Compensation OK that closes an aborted call.
 
-| execution_id | WHY of its remark   | meaning                                        |
-|--------------|---------------------|------------------------------------------------|
-| `kept`       | `kept`              | an operator has decided that the effect stays  |
-| `kept`       | `kept by the fence` | a fence has kept a late success                |
-| any other    | `undone by hand`    | an operator says that the effect is gone       |
-| any other    | any other           | the undo has succeeded                         |
+To the processor all OKs are alike. Clients use the execution_id and the reason code in the event id to record who
+closed the call, and whether its effect was undone or deliberately kept:
 
-The record of a call has only the digest of the execution_id. So the table shows that a call is kept, and only the
-decision shows who has kept it.
+| execution_id | reason code         | meaning                                |
+|--------------|---------------------|----------------------------------------|
+| `kept`       | `kept`              | an operator chose to keep the effect   |
+| `kept`       | `kept by the fence` | a `Fence` accepted a late success      |
+| any other    | `undone by hand`    | an operator removed the effect by hand |
+| any other    | any other           | the undo function succeeded            |
+
+A `CallRecord` stores only a digest of the execution_id, so it shows that an effect was kept, but not by whom.
 """
 
 from enum import StrEnum
@@ -25,7 +27,7 @@ _KEEPING = f"{Why.KEEPING}/"
 
 
 class Closer(StrEnum):
-    """The sender of an OK. The log does not prove it."""
+    """Who sent an OK, as claimed by the sender. `PERSON` is an operator."""
 
     UNDO = "undo"
     PERSON = "person"
@@ -33,7 +35,7 @@ class Closer(StrEnum):
 
 
 class Closing(NamedTuple):
-    """The meaning of an OK. `name` and `note` are an operator's, and may be empty."""
+    """How a call was closed. `operator_name` and `note` are empty unless an operator supplied them."""
 
     by: Closer
     effect_stays: bool
@@ -42,17 +44,16 @@ class Closing(NamedTuple):
 
 
 def signed_note(name: str, note: str) -> str:
-    """The DETAIL of an operator's OK."""
+    """Return `NAME: NOTE`, the detail text in the event id of an operator's OK."""
     return f"{name.replace(': ', ' ')}: {note}".removesuffix(": ")
 
 
 def keeps_effect(ok: Decision) -> bool:
-    """Whether this decision about an OK leaves the effect standing. It does not if an undo has answered OK before."""
+    """Return whether the OK keeps the effect. It does not if an undo had already reported OK."""
     return ok.execution_id == KEPT_EXECUTION_ID and ok.reason is Reason.NONE
 
 
 def closing_of(ok: Decision) -> Closing:
-    """The meaning of the OK that this decision answers."""
     why, detail = remark_of(ok.input.event_id)
     name, _, note = detail.partition(": ")
     if not keeps_effect(ok):
@@ -67,15 +68,15 @@ def closing_of(ok: Decision) -> Closing:
 
 
 def is_sent_by_operator(ok: Decision) -> bool:
-    """Whether an operator has sent the OK that this decision answers, whatever has become of it."""
+    """Return whether an operator sent the OK, regardless of whether it was accepted."""
     return remark_of(ok.input.event_id).why in (Why.BY_HAND, Why.KEPT)
 
 
 def prepares_keeping(decision: Decision) -> bool:
-    """Whether the decision answers a Timeout that only raises an epoch, in which an operator's OK closes the call."""
+    """Return whether the event is a Timeout sent only to start an epoch for an operator's OK."""
     return decision.input.event_id.startswith(_KEEPING)
 
 
 def was_kept(record: CallRecord) -> bool:
-    """Whether the first OK of the call has kept its effect."""
+    """Return whether the call's first OK kept its effect."""
     return record.first_ok_execution == _KEPT_DIGEST

@@ -1,12 +1,14 @@
-"""How the log shows a call that a fence finishes when it is in doubt, in place of undoing it.
+"""How finishing (forward recovery) is recorded in the log.
 
-1. The ToolCall has the label `~finish`. The remark of its id says so too, because decisions repeat no labels.
-2. If the doubt ends while the caller waits, a SUCCESS commits. Its remark has the WHY `finished`, and a `FinishedBy`
-   as its DETAIL. An answer that came in time has no remark.
-3. Otherwise the call is fenced, but nothing is undone: it is *under way*. A cancellation or a failed compensation ends
-   the finishing.
-4. A later answer is a stale SUCCESS with the same remark. Its decision dispatches the answer as evidence. The fence
-   then closes the call as kept (see `closings`). The DETAIL of that OK is the `seq` of the decision with the answer.
+A call is in doubt when it has no result but may have had an effect. A `Fence` can finish such a call, by retrying it or
+looking up its effect, instead of undoing it. The steps are marked in event ids, as `CODE/NONCE DETAIL`:
+
+1. The ToolCall has the label `~finish`. Its id also has the detail `finish`, because decisions do not carry labels.
+2. If a result is recovered while the caller is still waiting, a SUCCESS commits with the code `finished` and a
+   `FinishedBy` value as its detail. A result that arrived on time has no code.
+3. Otherwise the call is fenced, but not undone. Finishing continues until a cancellation or a failed compensation.
+4. A result recovered after that is sent with the same code. It is rejected as stale, and the rejection passes it to the
+   compensator as evidence. The `Fence` then closes the call as kept, with an OK whose detail is that decision's `seq`.
 """
 
 from collections.abc import Mapping
@@ -19,21 +21,21 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Verdict
 
 FINISH_DETAIL = "finish"
-"""The DETAIL in the id of a finishing call's ToolCall."""
+"""The detail in the event id of a finishing call's ToolCall."""
 _RESENT = ", resent after its lookup found nothing"
 _OPENING_END = f" {FINISH_DETAIL}"
 _FINISHED = f"{Why.FINISHED}/"
 
 
 class FinishLabel(StrEnum):
-    """The values of the label `~finish`. They say whether the tool has an undo, because `max_epochs` does not."""
+    """Values of the `~finish` label: whether the tool has an undo. A finishing call's `max_epochs` does not tell."""
 
     UNDO = "undo"
     NO_UNDO = "no undo"
 
 
 class FinishedBy(StrEnum):
-    """The source of the answer that has ended the doubt."""
+    """Where the result of an in-doubt call came from: the original request, a retry, or the user's lookup function."""
 
     LATE_ANSWER = "late answer"
     ANOTHER_TRY = "another try"
@@ -41,7 +43,7 @@ class FinishedBy(StrEnum):
 
 
 class DoubtEnd(StrEnum):
-    """The ways in which a doubt ends and the effect stays. The values are labels of a metric."""
+    """How an in-doubt call was resolved with its effect left in place. The values are metric labels."""
 
     FINISHED = "finished"
     KEPT_BY_FENCE = "kept_by_fence"
@@ -49,22 +51,20 @@ class DoubtEnd(StrEnum):
 
 
 def is_finishing(labels: Mapping[str, str]) -> bool:
-    """Whether a fence finishes the call with these labels."""
     return FINISH in labels
 
 
 def opens_finishing_call(opening: Decision) -> bool:
-    """Whether this decision opens a call that a fence finishes. The end of its event_id says so."""
     return opening.input.event_id.endswith(_OPENING_END)
 
 
 def finished_why(by: FinishedBy, *, is_resent: bool = False) -> str:
-    """The remark of a SUCCESS that ends a doubt, in the form that `new_id` takes."""
+    """Build the `new_id` argument for a SUCCESS that resolves an in-doubt call."""
     return f"{Why.FINISHED}\n{by}{_RESENT if is_resent else ''}"
 
 
 def finished_by(success: Decision) -> FinishedBy | None:
-    """How the doubt was ended, by the decision about a SUCCESS. None for an answer that came in time."""
+    """Return how the result was recovered, or None if it arrived on time."""
     if not success.input.event_id.startswith(_FINISHED):
         return None
     detail = remark_of(success.input.event_id).detail.removesuffix(_RESENT)
@@ -72,17 +72,20 @@ def finished_by(success: Decision) -> FinishedBy | None:
 
 
 def is_resent(success: Decision) -> bool:
-    """Whether the try of this SUCCESS began only because a lookup had found nothing. A lagging search doubles it."""
+    """Return whether the request was resent because a lookup found nothing.
+
+    If the lookup read stale data, the effect now exists twice.
+    """
     return success.input.event_id.endswith(_RESENT)
 
 
 def kept_why(answer_seq: int) -> str:
-    """The remark of the OK by which a fence keeps a call, in the form that `new_id` takes."""
+    """Build the `new_id` argument for the OK with which a `Fence` keeps a late result."""
     return f"{Why.KEPT_BY_THE_FENCE}\n{answer_seq}"
 
 
 def kept_answer_seq(ok: Decision) -> int | None:
-    """The `seq` of the decision whose dispatch has the kept answer as its evidence. None for any other OK."""
+    """Return the `seq` of the decision that carries the kept result as evidence, or None for any other OK."""
     why, detail = remark_of(ok.input.event_id)
     if why != Why.KEPT_BY_THE_FENCE or not (detail.isascii() and detail.isdigit()):
         return None
@@ -90,7 +93,7 @@ def kept_answer_seq(ok: Decision) -> int | None:
 
 
 def doubt_end_of(decision: Decision) -> DoubtEnd | None:
-    """How this decision ends a doubt with an effect that stays. None for all other decisions."""
+    """Return how the decision resolves an in-doubt call while keeping its effect, or None if it does not."""
     if decision.verdict is not Verdict.COMMIT and decision.verdict is not Verdict.SETTLE:
         return None
     if decision.outcome is Outcome.SUCCESS:

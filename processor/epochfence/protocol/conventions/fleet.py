@@ -1,4 +1,7 @@
-"""The ledgers by which replicas avoid duplicate work. No guarantee rests on them, so older replicas may ignore them."""
+"""Ledgers (shared append-only lists) through which replicas deduplicate alerts and queue for resources.
+
+Both only avoid wasted work. No guarantee depends on them, so older replicas may ignore them.
+"""
 
 from dataclasses import dataclass
 from typing import Any
@@ -8,15 +11,14 @@ from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger
 
 @dataclass(frozen=True, slots=True)
 class AlertDelivery:
-    """The state of the alert, or of the all-clear, that the decision `seq` has caused."""
+    """The delivery state of the alert or all-clear triggered by decision `seq`."""
 
     seq: int
     lease_ms: int = 0
-    """A replica is sending it, for at most this time after the entry."""
+    """How long the writer has to send the alert, counted from this entry's timestamp."""
     is_sent: bool = False
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"seq": self.seq, "lease_ms": self.lease_ms, "sent": self.is_sent}
 
 
@@ -25,32 +27,29 @@ def _alert_delivery(fields: Fields) -> AlertDelivery:
 
 
 def alerts(call: CallRef) -> Ledger[AlertDelivery]:
-    """The ledger of a call's alerts."""
     return Ledger(f"alerts/{call}", _alert_delivery)
 
 
 @dataclass(frozen=True, slots=True)
 class QueueJoined:
-    """A call waits for the resource. The number of this entry is its ticket."""
+    """A call started waiting for the resource. The entry's number in the ledger is its ticket."""
 
     call_id: str
     waiter: str
-    """A random name of its process."""
+    """A random id of the waiting process."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"joins": self.call_id, "waiter": self.waiter}
 
 
 @dataclass(frozen=True, slots=True)
 class QueueLeft:
-    """The call with this ticket waits no longer. If it has had its turn, all earlier tickets are over too."""
+    """A call stopped waiting. If it had reached the front (`had_turn`), all earlier tickets expire too."""
 
     ticket: int
     had_turn: bool
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"leaves": self.ticket, "had_turn": self.had_turn}
 
 
@@ -64,5 +63,4 @@ def _queue_entry(fields: Fields) -> QueueEntry:
 
 
 def queue(resource: str) -> Ledger[QueueEntry]:
-    """The ledger of the calls that wait for a resource."""
     return Ledger(f"queue/{resource}", _queue_entry)

@@ -1,16 +1,19 @@
-"""The holders of a keyed call: the entries of its ledger, and their fold. All rules of that ledger are in this file.
+"""Reference counting for calls that are shared through a deduplication key.
 
-1. The *opener* holds the call from its start. That is its outer call, or else its conversation.
-2. A tool or a transaction that gets the answer by the key adds a hold. Any other repetition holds nothing, and its
-   conversation is only told of an undo.
-3. A holder that is rolled back releases its hold. The *last* release says that the call is to be undone.
-4. An *override* says so too, whoever holds the call.
-5. A repetition that comes after the last release or an override gets no answer, and holds nothing.
+If two transactions both book a room with the same key, there is one booking, and it is undone only when both have
+rolled back. Each reference is a *hold*. Holds are entries in the call's ledger, and `fold` applies these rules:
 
-A release is appended with an expected count. So no hold comes between the fold that calls it the last and its entry.
+1. The opener (the call's parent, or else its conversation) holds the call from the start.
+2. A tool or transaction that repeats the key adds a hold. Any other repeat request adds none, but its conversation is
+   notified if the call is undone.
+3. A holder that rolls back releases its hold. The last release triggers the undo.
+4. A `ForcedUndo` triggers it regardless of holders.
+5. After either, the result is *withheld*: a repeat request gets neither the result nor a hold.
 
-Version 0.3.0 uses the same ledger, and may run beside this version. It reads `conversation` and `outer` of each entry,
-and it gives no answer after an entry with `withheld`. It writes holds and a mark, but no release.
+Releases are appended with an expected entry count (compare-and-set), so a new hold cannot slip in before the last one.
+
+Version 0.3.0 may share the ledger. It reads `conversation` and `outer` from each entry and honours `withheld`, but
+never writes releases.
 """
 
 from collections.abc import Iterable
@@ -21,7 +24,7 @@ from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger, NoF
 
 
 class Holder(NamedTuple):
-    """A tool or transaction. `lineage` names the ledger of its inner calls. Version 0.3.0 did not write it."""
+    """A tool call or transaction. `lineage` names its ledger of nested calls, and is None in entries from 0.3.0."""
 
     call_id: str
     lineage: str | None = None
@@ -34,13 +37,12 @@ _NO_REPETITION: Final = {"conversation": None, "outer": None}
 
 @dataclass(frozen=True, slots=True)
 class Repetition:
-    """A request for the answer. `conversation` is a label. `holder` is the tool or transaction that has asked."""
+    """A request that reuses the call's key: its conversation label, and the tool or transaction that made it."""
 
     conversation: str | None
     holder: Holder | None
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         if self.holder is None:
             return {"conversation": self.conversation, "outer": None}
         return {"conversation": self.conversation, "outer": self.holder.call_id, "lineage": self.holder.lineage}
@@ -48,14 +50,13 @@ class Repetition:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """The end of a hold. `group` is the rollback or the outer call whose plan has written the entry."""
+    """Drops a hold. `group` identifies the rollback, or the parent call being undone, that wrote the entry."""
 
     holder: Holder
     group: str
     is_last: bool
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         fields = {**_NO_REPETITION, "release": self.holder, "group": self.group}
         if self.is_last:
             return {**fields, "withheld": True}
@@ -64,19 +65,17 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Override:
-    """An undo of the call by its own id."""
+    """An undo requested directly by call_id, which overrides all holds."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {**_NO_REPETITION, "override": True, "withheld": True}
 
 
 @dataclass(frozen=True, slots=True)
 class EarlierMark:
-    """The mark of version 0.3.0. It may stand for the undo of only one inner call, so it releases no hold."""
+    """Written by 0.3.0. Withholds the result but releases no hold, as only one nested call may have been undone."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"withheld": True}
 
 
@@ -96,58 +95,53 @@ def _entry(fields: Fields) -> HoldsEntry:
 
 
 def ledger(call: CallRef) -> Ledger[HoldsEntry]:
-    """The ledger of a keyed call's holds."""
+    """Return the ledger that stores the call's holds."""
     return Ledger(f"shared/{call}", _entry, serves_open_work=True)
 
 
 def withheld(call: CallRef) -> Ledger[NoFields]:
-    """A ledger without entries, which is closed before an entry withholds the answer.
+    """Return an empty ledger used as a flag. It is closed before any entry withholds the result.
 
-    While it is open, a repetition need not read the holds. A key may be repeated thousands of times.
+    While it is open, a repeat request can skip reading the holds, which may run to thousands of entries.
     """
     return Ledger(f"withheld/{call}", NoFields.from_fields)
 
 
 @dataclass(frozen=True, slots=True)
 class LastReleased:
-    """A call whose last release a plan is about to write. `note` is as in the ledger `inner`."""
+    """A call whose last hold a rollback is about to release. `result_seq` is as in `NestedCallEntry`."""
 
     call_id: str
     tool: str
     note: int | None
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"call": self.call_id, "tool": self.tool, "note": self.note}
 
 
 def last_released(group: str) -> Ledger[LastReleased]:
-    """The ledger by which a plan finds the calls that it must undo, after the undo of their last holder has ended."""
+    """Return the ledger in which a rollback finds shared calls still to undo once their last holder is undone."""
     return Ledger(f"last-released/{group}", lambda fields: LastReleased(fields["call"], fields["tool"], fields["note"]))
 
 
 @dataclass(slots=True)
 class Holds:
-    """The result of the fold."""
-
     holders: set[Holder] = field(default_factory=lambda: {OPENER})
     conversations: set[str] = field(default_factory=set)
-    """The labels of the conversations that have got the answer by the key."""
+    """Labels of the conversations that received the result by repeating the key."""
     was_shared: bool = False
-    """Whether the call has had another holder than its opener."""
+    """Whether the call ever had a holder other than its opener."""
     is_withheld: bool = False
-    """Whether a repetition gets no answer any more."""
     is_overridden: bool = False
     last_release: Release | None = None
 
     @property
     def has_ended(self) -> bool:
-        """Whether the call is to be undone."""
         return self.is_overridden or self.last_release is not None
 
 
 def fold(entries: Iterable[HoldsEntry], outer: str | None) -> Holds:
-    """The holds after these entries. `outer` is the call_id of the call's own outer call."""
+    """Replay the ledger's entries. `parent_id` is the call_id of the call's parent, if it has one."""
     holds = Holds()
     for entry in entries:
         if holds.has_ended:
@@ -181,7 +175,7 @@ def _repeat(holds: Holds, repetition: Repetition, outer: str | None) -> None:
 
 
 def release(holds: Holds, holder: Holder, group: str) -> Release | None:
-    """The entry that releases a hold. None if there is nothing to release, so a release may be repeated."""
+    """Return the entry that releases the hold, or None if there is nothing to release. Releasing is idempotent."""
     if holds.has_ended or holder not in holds.holders:
         return None
     return Release(holder, group, is_last=len(holds.holders) == 1)

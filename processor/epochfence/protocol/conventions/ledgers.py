@@ -1,25 +1,13 @@
-"""The ledgers of fenced calls: the name of each, and the types of its entries. docs/protocol.md has their fields.
+"""Names and entry types of the ledgers in which replicas share state about fenced calls.
 
-An entry is a JSON object. `to_fields` gives its fields, and `Ledger.parse` reads them. A reader ignores other fields,
-and it skips an entry that has none of the ledger's types.
+A ledger is a named append-only list in the log. An append can be conditional on the entry count (compare-and-set), and
+a closed ledger rejects appends. A ledger expires after the log's `retention_ms` plus the `keep_ms` of its requests.
 
-| ledger | its entries |
-|---|---|
-| `conversation` | the calls of a conversation, those that were rolled back, its rollbacks, and its turns |
-| `receipts` | how much of its conversation a model had received at the end of each turn |
-| `added` | the items that an adapter has added to a history which it cannot store |
-| `inner` | the calls within a call. The undo closes the ledger |
-| `start` | the claims of a call and its `before`. The undo closes the ledger |
-| `resource` | the calls and undos that have claimed a resource |
-| `key` | the newest run of a key that was free again |
-| `key_use` | the oldest call with a key's id that may have an effect |
-| `equal` | the calls that came after the undo of an equal call |
-| `heartbeats` | the heartbeats of a call |
-| `undos` | the leases to run the undo of a call |
-| `reach` | where the log has the calls of a rollback, or of the undo of an outer call |
-| `undo_opened` | none. The undo of a success closes the ledger |
+The factory functions here do no I/O: each returns a `Ledger`, a name paired with a parser. For example,
+`conversation("chat-7")` describes the ledger `conversation/chat-7`, in which a `CallRequested` is stored as the JSON
+object `{"call": "c1", "tool": "book", "agent": "travel"}`. Readers ignore unknown keys and skip unknown entries.
 
-The holds of a keyed call are in `holds.py`, with their rules.
+The JSON keys are a stable format (see docs/protocol.md), so some differ from the attribute names.
 """
 
 from collections.abc import Callable, Mapping
@@ -34,23 +22,21 @@ Fields = Mapping[str, Any]
 RESOURCE_PREFIX: Final = "resource/"
 KEY_PREFIX: Final = "key/"
 KEEP_WHILE_OPEN_MS: Final = 7 * 24 * 3600 * 1000
-"""An open call may wait this long beyond `retention_ms` for an agent, and lose none of its ledgers.
+"""Extra retention for the ledgers of an open call, which may be waiting for an agent to come back.
 
-No request can shorten this time after the call has ended. So a longer one would cost memory and delay archives.
+It cannot be shortened once the call ends, so a larger value would cost memory and delay archiving.
 """
 KEEP_WHILE_UNDONE_MS: Final = 30 * 24 * 3600 * 1000
-"""An undo or a rollback that has begun keeps its ledgers this long, repeatedly, because an operator may need days."""
+"""Extra retention, renewed during an undo or rollback, because an operator may take days to respond."""
 KEEP_CONVERSATION_MS: Final = 30 * 24 * 3600 * 1000
-"""A conversation may rest this long beyond `retention_ms`, and a rollback still knows each of its calls."""
+"""Extra retention for an idle conversation, so that a rollback can still list its calls."""
 NOTHING_TO_UNDO: Final = 0
-"""The note of a call that leaves no effect once it is closed. Any other note is the seq of a decision with its end."""
+"""Stored instead of a result's `seq` for a call that leaves no effect once it is closed."""
 
 
 class Writable(Protocol):
-    """An entry of any ledger."""
-
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
+        """Return the JSON object to store."""
 
 
 EntryType = TypeVar("EntryType", bound=Writable)
@@ -58,17 +44,17 @@ EntryType = TypeVar("EntryType", bound=Writable)
 
 @dataclass(frozen=True, slots=True)
 class Ledger(Generic[EntryType]):
-    """The name of a ledger, and the function that reads its entries."""
+    """A ledger's name, entry parser and retention settings."""
 
     name: str
     _from_fields: Callable[[Fields], EntryType]
     serves_open_work: bool = False
-    """Whether an undo needs the entries. Each append then keeps the ledger for KEEP_WHILE_OPEN_MS more."""
+    """If true, each append extends retention by OPEN_CALL_KEEP_MS."""
     rests_ms: int = 0
-    """Each append keeps the ledger at least this long, if the log forgets by time."""
+    """The minimum `keep_ms` of an append, on logs with time-based retention."""
 
     def parse(self, fields: Fields) -> EntryType | None:
-        """The entry with these fields. None if another program has written something else."""
+        """Parse an entry, or return None if its format is not recognised."""
         try:
             return self._from_fields(fields)
         except (KeyError, TypeError, ValueError, AttributeError):
@@ -76,7 +62,10 @@ class Ledger(Generic[EntryType]):
 
 
 class CallRef(NamedTuple):
-    """One opening of a call_id. It is `<call_id>@<incarnation>` in a name, and a list of two in an entry."""
+    """Identifies a call even if its id is reused: `incarnation` is the offset of the event that opened it.
+
+    Written as `<call_id>@<incarnation>` in ledger names, and as a two-element list in JSON.
+    """
 
     call_id: str
     incarnation: int
@@ -87,23 +76,22 @@ class CallRef(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NoFields:
-    """The type for a ledger that has no entries. Its one fact is whether it is closed."""
+    """The entry type of a ledger that is used only as a flag (open or closed)."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored entry."""
         return cls()
 
 
 def as_label(text: str) -> str:
-    """The text, or its beginning and its hash if it is too long for a label."""
+    """Fit the text into a label, truncating it and appending its hash if it is too long."""
     encoded = text.encode()
     if len(encoded) <= MAX_LABEL_BYTES:
         return text
+    # 65 bytes are reserved for "#" and 64 hex digits.
     return f"{encoded[: MAX_LABEL_BYTES - 65].decode(errors='ignore')}#{sha256(encoded).hexdigest()}"
 
 
@@ -115,12 +103,12 @@ def _optional_ref(stored: Any) -> CallRef | None:
     return None if stored is None else CallRef(*stored)
 
 
-# ---- conversation ---------------------------------------------------------------------------------------------------
+# ---- Conversations ---------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class CallRequested:
-    """A request for a call. A repetition makes another entry, so the call may belong to another conversation."""
+    """A call was requested. Repeat requests are recorded too, so the call may belong to another conversation."""
 
     call_id: str
     tool: str
@@ -130,9 +118,9 @@ class CallRequested:
     first_run: str | None = None
     """The call_id of the call's first run, if this is a later run."""
     note: Fields = field(default_factory=dict)
-    """The fields that an adapter or the proxy has added."""
+    """Extra fields from a framework adapter or the MCP proxy."""
     target: str | None = None
-    """For a finishing call without a key: a digest that is equal for equal calls of the tool."""
+    """Identifies duplicate requests. Set for calls that use finishing (forward recovery) and have no key."""
 
     @property
     def first_id(self) -> str:
@@ -140,112 +128,103 @@ class CallRequested:
         return self.first_run or self.call_id
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         named = _present(call=self.call_id, tool=self.tool, outer=self.outer, agent=self.agent)
         return {**named, **self.note, **_present(step=self.step, first=self.first_run, target=self.target)}
 
 
 @dataclass(frozen=True, slots=True)
 class CallTakenBack:
-    """A success that is rolled back. The entry comes before the undo, so that a model is always told."""
+    """A successful call is being rolled back. Written before the undo, so that the model is always notified."""
 
     call_id: str
     tool: str
     agent: str
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"taken_back": self.call_id, "tool": self.tool, "agent": self.agent}
 
 
 @dataclass(frozen=True, slots=True)
 class CallWaits:
-    """A call that waits, and has no ToolCall yet. It does not start after a later rollback."""
+    """A call is waiting to send its ToolCall. A later rollback prevents it from starting."""
 
     tool: str
     agent: str
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"waits": self.tool, "agent": self.agent}
 
 
 @dataclass(frozen=True, slots=True)
 class RollbackBegun:
-    """The start of a rollback. It rolls back calls that have entered before."""
+    """A rollback started. It covers only calls recorded before this entry."""
 
     call_id: str
     agent: str
     supersedes: bool = False
-    """Whether it ends the exclusive run that has begun before."""
+    """Whether it also ends the conversation's current exclusive run."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return _present(rollback=self.call_id, agent=self.agent, supersedes=self.supersedes or None)
 
 
 @dataclass(frozen=True, slots=True)
 class CallAwaited:
-    """A call whose caller has left without its end. The conversation is told the end at a later turn."""
+    """The caller stopped waiting before the call ended. The outcome must be reported in a later turn."""
 
     call_id: str
     tool: str
     agent: str
     outer: str | None = None
     note: Fields = field(default_factory=dict)
-    """The fields that an adapter or the proxy has added to the request."""
     expects_person: bool = False
-    """Whether the caller has read that the call was or may be escalated."""
+    """Whether the caller was told that the call was, or may be, escalated."""
     expects_undo: bool = False
-    """Whether the caller has read that the call is not done. The end of its undo is then no news."""
+    """Whether the caller was told that the call was not done. A successful undo then needs no report."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         own = _present(awaited=self.call_id, tool=self.tool, agent=self.agent, outer=self.outer)
         return {**self.note, **own, **_present(person=self.expects_person or None, not_done=self.expects_undo or None)}
 
 
 @dataclass(frozen=True, slots=True)
 class CallTold:
-    """The conversation gets the end of a call whose first caller has left."""
+    """The outcome of a `CallUnreported` call was delivered to the conversation."""
 
     call_id: str
     agent: str
     note: Fields | None
-    """The `note` of the request that gets the end as its answer. None if a later turn tells the end."""
+    """Metadata of the repeat request that received the outcome, or None if a later turn reported it."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return _present(told=self.call_id, agent=self.agent, request=None if self.note is None else dict(self.note))
 
 
 @dataclass(frozen=True, slots=True)
 class TurnMark:
-    """The beginning or the end of one try of a chat turn. `turn` and `after` are digests of ids."""
+    """The start or end of one attempt at a chat turn. `turn` and `previous_turn` are digests of turn ids."""
 
     turn: str
     agent: str
     after: str | None = None
     """The newest turn that the application had stored."""
     is_declared: bool = False
-    """Whether the application has given the ids. Otherwise `turn` is a framework's id, and `after` is not known."""
+    """Whether the application supplied the ids. If not, `turn` is the framework's and `previous_turn` is unknown."""
     is_end: bool = False
     bookmark: str | None = None
-    """At the end: the bookmark of the last request to the model."""
+    """On end marks: how much of this ledger the last model request had seen."""
     adopts: tuple[str, ...] = ()
-    """The call_ids of an earlier try without ids, which the model has got as this turn's calls."""
+    """Calls from an earlier attempt without turn ids that were shown to the model as part of this turn."""
     run: str | None = None
     """The id of the exclusive run that begins here."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         facts = _present(agent=self.agent, after=self.after, declared=self.is_declared or None, bookmark=self.bookmark)
         facts |= _present(adopts=self.adopts or None, run=self.run)
         return {"ends" if self.is_end else "begins": self.turn, **facts}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored entry."""
         return cls(
             turn=fields.get("ends") or fields["begins"],
             agent=fields["agent"],
@@ -287,37 +266,42 @@ def _conversation_entry(fields: Fields) -> ConversationEntry:
 
 
 def conversation(name: str) -> Ledger[ConversationEntry]:
-    """The ledger of a conversation. `name` may be its name or its label."""
+    """Return the ledger of a conversation's calls, rollbacks and turns. Accepts its name or its label."""
     return Ledger(f"conversation/{as_label(name)}", _conversation_entry, rests_ms=KEEP_CONVERSATION_MS)
 
 
-# ---- receipts -------------------------------------------------------------------------------------------------------
+# ---- Turn receipts ---------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The end of a turn. `turn`, `text` and `base` are digests of user messages: all, the newest, the answered ones."""
+    """The fingerprint of a completed turn, used to recognise it when the application supplies no turn ids.
+
+    All fields except the bookmarks (positions in the conversation ledger) are digests.
+    """
 
     turn: str
+    """All user messages."""
     text: str
+    """The newest user message."""
     base: str
+    """The user messages answered before this turn."""
     bookmark: str | None
-    """The bookmark of the turn's last request to the model."""
+    """The position seen by the turn's last model request."""
     end: str | None = None
-    """A bookmark of all entries so far. A turn may end with a call that the model does not read."""
+    """The position at the end of the turn, which may include a call that the model never saw."""
     reply: str = ""
-    """A digest of the model's final text."""
+    """The model's final text."""
     tool_call: str = ""
-    """A digest of the id of the turn's last tool call."""
+    """The id of the turn's last tool call."""
     base_reply: str = ""
-    """A digest of the last reply in the history on which the turn began."""
+    """The model's last reply before this turn."""
     attachments: str = ""
-    """A digest of the attachments of the user's message."""
+    """The attachments of the user message."""
     message: str = ""
-    """A digest of the framework's id of that message."""
+    """The framework's id for the user message."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return _present(
             turn=self.turn,
             text=self.text,
@@ -333,7 +317,6 @@ class Receipt:
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored entry."""
         return cls(
             fields["turn"],
             fields["text"],
@@ -349,122 +332,115 @@ class Receipt:
 
 
 def receipts(agent: str, name: str) -> Ledger[Receipt]:
-    """The ledger of the turns that an agent has ended in the conversation `name`."""
     return Ledger(f"receipts/{agent}{as_label(name)}", Receipt.from_fields)
 
 
-# ---- added ----------------------------------------------------------------------------------------------------------
+# ---- History additions -----------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Addition:
-    """Items of a framework that a model was sent after a history. `after` is the digest of that history."""
+    """Items that an adapter appended to a model request, but that the framework's history cannot store."""
 
     after: str
     items: list[Any]
     replaces: bool = False
-    """Whether the older additions after the same history are void."""
+    """Whether this supersedes earlier additions with the same `history_digest`."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"after": self.after, "items": self.items, **_present(replaces=self.replaces or None)}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored entry."""
         return cls(fields["after"], list(fields["items"]), fields.get("replaces", False))
 
 
 def added(agent: str, name: str) -> Ledger[Addition]:
-    """The ledger of the additions that an agent has made to the histories of the conversation `name`."""
     return Ledger(f"added/{agent}{as_label(name)}", Addition.from_fields)
 
 
-# ---- inner ----------------------------------------------------------------------------------------------------------
+# ---- Nested calls ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class InnerCallEntry:
-    """A request for a call within the call `outer`. A second entry has a `note` of the call's end."""
+    """A call was requested inside a parent call. When it ends, a second entry adds `result_seq`."""
 
     call_id: str
     tool: str
     outer: str
     note: int | None = None
+    """The `seq` of the decision with the result, or NOTHING_TO_UNDO. Locates the call after its record expires."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return _present(call=self.call_id, tool=self.tool, outer=self.outer, note=self.note)
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored entry."""
         return cls(fields["call"], fields["tool"], fields["outer"], fields.get("note"))
 
 
 def inner(lineage: str) -> Ledger[InnerCallEntry]:
-    """The ledger of a call's inner calls. `lineage` is the call's label `~lineage`, or else its CallRef."""
+    """Return the ledger of a call's nested calls, which its undo closes.
+
+    `lineage` is the parent's `~lineage` label if it has one, and otherwise its `CallRef` as a string.
+    """
     return Ledger(f"inner/{as_label(lineage)}", InnerCallEntry.from_fields, serves_open_work=True)
 
 
-# ---- resource and start ---------------------------------------------------------------------------------------------
+# ---- Resource claims -------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class ClaimPosition:
-    """The place of a call among the claims of one resource."""
+    """A call's position in the chain of claims (locks) on one resource."""
 
     below: CallRef | None
-    """The newest earlier claim whose effect may stand."""
+    """The newest earlier claimant whose effect may still exist."""
     under: tuple[CallRef, ...] = ()
-    """The outer calls that have claimed the resource too."""
+    """Enclosing calls that also claimed the resource."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"below": self.below, **_present(under=self.under or None)}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored position."""
         return cls(_optional_ref(fields["below"]), tuple(CallRef(*outer) for outer in fields.get("under", ())))
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """The claim of a call on a resource. If the claimant is an undo, it `undoes` the call whose position it has."""
+    """A call's lock on a resource. An undo's claim sets `undoes` and reuses the position of the undone call."""
 
     call: CallRef
     position: ClaimPosition
     undoes: CallRef | None = None
     free_after_ms: int | None = None
-    """A call without an undo holds the resource at most this long after it has been escalated."""
+    """For a call without an undo: how long it may hold the resource after being escalated."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         claimants = _present(call=self.call, undoes=self.undoes)
         return {**claimants, **self.position.to_fields(), **_present(free_after_ms=self.free_after_ms)}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored entry."""
         undoes = _optional_ref(fields.get("undoes"))
         return cls(CallRef(*fields["call"]), ClaimPosition.from_fields(fields), undoes, fields.get("free_after_ms"))
 
 
 def resource(name: str) -> Ledger[Claim]:
-    """The ledger of a resource. Each claim is appended with an expected count."""
+    """Return the ledger of a resource's claims. Append with an expected count."""
     return Ledger(RESOURCE_PREFIX + name, Claim.from_fields, serves_open_work=True)
 
 
 @dataclass(frozen=True, slots=True)
 class StartEntry:
-    """The start of a tool with resources: its position on each resource, and the old state."""
+    """Written before a tool with resources starts: its claims by resource, and the state `before` it ran."""
 
     claims: Mapping[str, ClaimPosition]
     before: bytes | None = None
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         fields: dict[str, Any] = {"claims": {name: position.to_fields() for name, position in self.claims.items()}}
         if self.before is not None:
             fields["before"] = self.before.decode()
@@ -472,42 +448,39 @@ class StartEntry:
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored entry."""
         claims = {name: ClaimPosition.from_fields(position) for name, position in fields["claims"].items()}
         before = fields.get("before")
         return cls(claims, None if before is None else before.encode())
 
 
 def start(call: CallRef) -> Ledger[StartEntry]:
-    """The ledger with the start of a call. The tool does not start after the undo has closed it."""
+    """Return the ledger for a call's `StartEntry`. The undo closes it to prevent a late start."""
     return Ledger(f"start/{call}", StartEntry.from_fields, serves_open_work=True)
 
 
-# ---- undos ----------------------------------------------------------------------------------------------------------
+# ---- Undo leases -----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class UndoLeaseEntry:
-    """The state of a compensation after a process has taken or released its lease. Times are the log's."""
+    """A compensation's state, written when a process acquires or releases its lease. Times use the log's clock."""
 
     key: str = ""
-    """The idempotency key of the compensation. A late answer gives it a new key, and `done` begins again."""
+    """The compensation's idempotency key. A late result changes it, which resets `completed_stage`."""
     done: int = 0
-    """The newest stage that is done."""
     doubt_until_ms: int = 0
-    """A failed try may land until this time."""
+    """A failed attempt may still take effect until this time."""
     runs_until_ms: int = 0
-    """The end of the lease, or 0 if no process runs the undo."""
+    """0 if no process is running the undo."""
     refused: str | None = None
-    """The reason if another try cannot help."""
+    """Set if the undo failed in a way that a retry cannot fix."""
     refused_epoch: int | None = None
-    """The epoch of the compensation that was refused. Version 0.3.0 wrote none."""
+    """The epoch of the refused compensation. None in entries from 0.3.0."""
     failed_try: int = 0
-    """If the lease has ended with a failure: the `seq` of the dispatch or failure that its try has followed."""
+    """If the attempt failed: the `seq` of the dispatch or earlier failure that triggered it."""
     failed_ms: int = 0
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return _present(
             key=self.key,
             done=self.done,
@@ -521,7 +494,6 @@ class UndoLeaseEntry:
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored entry."""
         return cls(
             key=fields.get("key", ""),
             done=fields.get("done", 0),
@@ -535,103 +507,96 @@ class UndoLeaseEntry:
 
 
 def undos(compensated: CallRef) -> Ledger[UndoLeaseEntry]:
-    """The ledger of a compensation's leases. Each entry is appended with an expected count."""
+    """Return the ledger of the leases to undo a call. Append with an expected count."""
     return Ledger(f"undos/{compensated}", UndoLeaseEntry.from_fields)
 
 
-# ---- reach and undo_opened ------------------------------------------------------------------------------------------
+# ---- Rollbacks -------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """Notes of a plan's calls, by their call_ids. A later note of a call replaces an earlier one."""
+    """Maps call_ids to the `seq` of their result decision, or to NOTHING_TO_UNDO. Later entries win."""
 
     notes: Mapping[str, int]
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"notes": self.notes}
 
 
 def reach(group: str) -> Ledger[Reach]:
-    """The ledger by which a rollback, or the undo of an outer call, finds the calls that the log forgets meanwhile."""
+    """Return the ledger that lets `group` (a rollback, or a parent's undo) find calls that expire while it runs."""
     return Ledger(f"reach/{group}", lambda fields: Reach(dict(fields["notes"])))
 
 
 def undo_opened(success: CallRef) -> Ledger[NoFields]:
-    """A ledger that is closed after the undo of a success has opened, and that outlives the undo."""
+    """Return a flag ledger that is closed once a successful call's undo has opened. It outlives the undo call."""
     return Ledger(f"undo-opened/{success}", NoFields.from_fields)
 
 
-# ---- key, equal and heartbeats --------------------------------------------------------------------------------------
+# ---- Deduplication and heartbeats ------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class NewestRun:
-    """All runs of a key before the run `number` are without an effect."""
+    """The latest run of a reused deduplication key. No earlier run has a remaining effect."""
 
     number: int
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"run": self.number}
 
 
 def key(first_id: str) -> Ledger[NewestRun]:
-    """The ledger of a key, by the call_id of its first run."""
+    """Return the ledger of a key's runs. `first_id` is the call_id of the first run."""
     return Ledger(KEY_PREFIX + first_id, lambda fields: NewestRun(int(fields["run"])))
 
 
 @dataclass(frozen=True, slots=True)
 class KeyUse:
-    """The incarnation of the oldest call with this id that may have an effect. None if no call has one."""
+    """The oldest incarnation of a call_id that may have had an effect, or None if there is none."""
 
     incarnation: int | None
     inherited_key: str | None = None
-    """The idempotency key of an earlier run, if that run may have the effect. This run sends it too."""
+    """The idempotency key of an earlier run that may have had the effect. This run reuses it."""
 
     def is_other_than(self, call: CallRef) -> bool:
-        """Whether another call than this one may have an effect."""
         return self.inherited_key is not None or self.incarnation not in (None, call.incarnation)
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"incarnation": self.incarnation, **_present(key=self.inherited_key)}
 
 
 def key_use(call_id: str) -> Ledger[KeyUse]:
-    """The ledger of one run of a key. By its prefix an archive keeps its newest entry."""
+    """Return the ledger for one run of a key. KEY_PREFIX makes archiving preserve its newest entry."""
     return Ledger(f"{KEY_PREFIX}~used/{call_id}", lambda fields: KeyUse(fields["incarnation"], fields.get("key")))
 
 
 @dataclass(frozen=True, slots=True)
 class EqualCall:
-    """A call without resources that follows the undo of an equal call."""
+    """A call without resources that was made after an identical call was undone."""
 
     call_id: str
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {"call": self.call_id}
 
 
 def equal(scope: str, digest: bytes) -> Ledger[EqualCall]:
-    """The ledger of the calls with one target: a tool or a server, and the digest of the arguments."""
+    """Return the ledger shared by calls with the same tool or MCP server (`scope`) and argument digest."""
     return Ledger(f"equal/{digest.hex()}/{scope}", lambda fields: EqualCall(fields["call"]))
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A sign of life of a running tool. It has no time of its own, because its entry has one."""
+    """A liveness signal from a running tool. Its time is the ledger entry's timestamp."""
 
     paused_ms: int = 0
-    """The time by which waits for the undos of inner calls have moved the deadline so far."""
+    """Total time spent waiting for undos of nested calls, which extends the deadline."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return _present(paused_ms=self.paused_ms or None)
 
 
 def heartbeats(call: CallRef) -> Ledger[Heartbeat]:
-    """The ledger of a call's heartbeats."""
     return Ledger(f"heartbeats/{call}", lambda fields: Heartbeat(int(fields.get("paused_ms", 0))))

@@ -1,4 +1,4 @@
-"""The payload of a FAILURE. A fence writes a JSON object that says why its tool had no effect."""
+"""Parse the payload of a FAILURE result, a JSON object in which a `Fence` records why the tool had no effect."""
 
 import json
 from enum import Enum, auto
@@ -6,14 +6,12 @@ from typing import NamedTuple
 
 NOT_STARTED_PAYLOAD = b'{"not_started":true}'
 ASKS = "asks"
-"""The member by which a tool says that it has asked a question. Its next run keeps the inner calls."""
+"""Set if the tool stopped to ask for input. Its next run reuses the nested calls made so far."""
 SAME_AS = "same_as"
-"""The member that names an earlier, equal call. This call has only waited for its answer."""
+"""Holds the id of an earlier identical call. This call only waited for that call's result."""
 
 
 class NoEffectKind(Enum):
-    """Why a tool had no effect."""
-
     NOT_STARTED = auto()
     ASKED = auto()
     SAME_AS = auto()
@@ -21,9 +19,10 @@ class NoEffectKind(Enum):
 
 
 class NoEffectReason(NamedTuple):
-    """The meaning of the payload.
+    """A parsed FAILURE payload.
 
-    `text` is the id of the equal call, the class and message of a refusal, or the payload of another sender.
+    `text` is the earlier call's id for DUPLICATE. For REFUSED it is `ErrorClass: message`, or the raw payload if the
+    format is not recognised.
     """
 
     kind: NoEffectKind
@@ -31,7 +30,7 @@ class NoEffectReason(NamedTuple):
 
 
 def no_effect_reason(payload: bytes | None) -> NoEffectReason:
-    """Read the payload of a FAILURE. Any bytes are accepted."""
+    """Parse a FAILURE payload. Never raises, since other clients may write arbitrary bytes."""
     text = (payload or b"").decode(errors="replace")
     try:
         members = json.loads(text)

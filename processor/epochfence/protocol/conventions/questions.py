@@ -1,8 +1,8 @@
-"""A question: an event that changes nothing. The decision about it contains the state of the call.
+"""Query a call's state by sending an event that is certain to be rejected.
 
-It is an operator's Timeout that asks to end epoch 1 of incarnation -1, which no call has. So it is rejected by row 8
-(WRONG_INCARNATION), or by row 7 (UNKNOWN_CALL) if there is no call. A Timeout is never evidence of an effect.
-`Decision.is_question` recognises the answer.
+Every decision, even a rejection, reports the state of its call. A state query is a Timeout for epoch 1 of incarnation
+-1. Real incarnations are log offsets, so it is rejected as WRONG_INCARNATION (or UNKNOWN_CALL) and changes nothing.
+`Decision.is_question` recognises the response.
 """
 
 from epochfence.protocol.events import Timeout
@@ -12,5 +12,4 @@ NO_INCARNATION = -1
 
 
 def question_event(event_id: str, call_id: str, source: str, now_ms: int) -> Timeout:
-    """The question about a call."""
     return Timeout(event_id, call_id, 1, NO_INCARNATION, Cause.OPERATOR, source, now_ms)

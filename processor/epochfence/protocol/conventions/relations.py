@@ -1,4 +1,8 @@
-"""How calls belong together: a conversation, an outer call, and the call that undoes a succeeded one."""
+"""Labels and call_id formats that link a call to its conversation, its parent and its undo.
+
+A call made by a model has the id `step/<scope>/<step>/<tool_call_id>/<ordinal>`, where the scope is its conversation,
+or its parent's id for a nested call. Rolling back a successful call is itself a call, with the id `undo/<call_id>`.
+"""
 
 import re
 from collections.abc import Mapping
@@ -10,57 +14,54 @@ from epochfence.protocol.events import MAX_CALL_ID_BYTES
 
 CONVERSATION, OUTER, UNDOES = "conversation", "outer", "undoes"
 CLAIMS, KEY, KEY_RUN, LINEAGE = "~claims", "~key", "~key run", "~lineage"
-"""Labels for the undo of a call: see docs/protocol.md."""
+"""The number of claimed resources, the id of a key's first run, the run number, and the nested-call ledger to reuse."""
 ORDER = "~order"
-"""The label of an undo call by which `audit verify` checks it. Its text is an `Order`."""
+"""On undo calls: a serialized `Order`, which `audit verify` checks."""
 FINISH = "~finish"
-"""The label of a call that a fence finishes when it is in doubt. Its text is a `finishing.FinishLabel`."""
+"""Marks a call that is completed rather than undone if its outcome is unknown. Holds a `FinishLabel`."""
 SUCCESS = "~success"
-"""The label of an undo call with the seq of a decision that shows the success, which the log may forget."""
+"""On undo calls: the `seq` of a decision showing the original success, in case that call expires."""
 TRACE_ID, SPAN_ID = "trace_id", "span_id"
 OWN_LABELS = frozenset(
     {ORDER, CONVERSATION, OUTER, UNDOES, CLAIMS, KEY, KEY_RUN, LINEAGE, FINISH, SUCCESS, TRACE_ID, SPAN_ID}
 )
-"""The labels that epochfence sets. All others are the user's."""
 TRANSACTION, ROLLBACK = "transaction", "rollback"
-"""The tools of epochfence itself. The call_ids of their calls begin with the same word."""
+"""Names of the built-in tools, which are also the prefixes of their call_ids."""
 UNDO_PREFIX, LONG_UNDO_PREFIX = "undo/", "undo-sha256/"
 _INSIDE = "inside"
-"""The tool_call_id of an inner call. Its scope is the id of the outer call."""
 
 
 def undo_id(call_id: str) -> str:
-    """The id of the call that undoes a succeeded call."""
+    """Return the id of the call that rolls back `call_id`, hashed if it would be too long."""
     plain = (UNDO_PREFIX + call_id).encode()
     return plain.decode() if len(plain) <= MAX_CALL_ID_BYTES else LONG_UNDO_PREFIX + sha256(plain).hexdigest()
 
 
 def is_undo(call_id: str) -> bool:
-    """Whether the call is the undo of another call."""
     return call_id.startswith((UNDO_PREFIX, LONG_UNDO_PREFIX))
 
 
 def block_of(call_id: str, tool: str) -> str | None:
-    """TRANSACTION or ROLLBACK if the call stands for other calls. Otherwise None."""
+    """Return TRANSACTION or ROLLBACK for these built-in calls, which group other calls, and otherwise None."""
     kind = call_id.partition("/")[0].removesuffix("-sha256")
     return kind if kind in (TRANSACTION, ROLLBACK) and tool.rpartition("/")[2] == kind else None
 
 
 def undone_by(call_id: str, labels: Mapping[str, str]) -> str | None:
-    """The id of the call that this call undoes, or None."""
+    """Return the id of the call that this call undoes, or None."""
     if call_id.startswith(UNDO_PREFIX):
         return call_id.removeprefix(UNDO_PREFIX)
     return labels.get(UNDOES) if is_undo(call_id) else None
 
 
 def success_seq_of(labels: Mapping[str, str]) -> int | None:
-    """The seq in the label `~success` of an undo call. Version 0.3.0 wrote none."""
+    """Parse an undo call's `~success` label, which 0.3.0 did not write."""
     text = labels.get(SUCCESS, "")
     return int(text) if text.isdecimal() else None
 
 
 def conversation_of(call_id: str, labels: Mapping[str, str]) -> str | None:
-    """The conversation of a call: its label, or else the scope in an id of `call_ids.for_step`."""
+    """Return the conversation label, falling back to the scope in the id of the outermost call."""
     if CONVERSATION in labels:
         return labels[CONVERSATION]
     call_id = call_id.removeprefix(UNDO_PREFIX)
@@ -71,7 +72,6 @@ def conversation_of(call_id: str, labels: Mapping[str, str]) -> str | None:
 
 
 def outer_of(call_id: str, labels: Mapping[str, str]) -> str | None:
-    """The id of the call within which this call was made, or None."""
     if OUTER in labels:
         return labels[OUTER]
     step = _step_of(call_id)
@@ -81,7 +81,7 @@ def outer_of(call_id: str, labels: Mapping[str, str]) -> str | None:
 
 
 class _StepId(NamedTuple):
-    """The parts of an id of `call_ids.for_step`."""
+    """The parts of an id built by `call_ids.for_step`."""
 
     scope: str
     step: str
@@ -90,7 +90,7 @@ class _StepId(NamedTuple):
 
 
 def _step_of(call_id: str) -> _StepId | None:
-    """The parts of the id, or None for another kind of id. A later run of a call has the parts of the first."""
+    """Parse a step id, or return None for other ids. A rerun (`key/again/<first id>/...`) parses as its first run."""
     kind, *parts = map(unquote, call_id.split("/"))
     if kind == "key" and len(parts) == 3 and parts[0] == "again":
         return _step_of(parts[1])
@@ -98,20 +98,19 @@ def _step_of(call_id: str) -> _StepId | None:
 
 
 class Order(NamedTuple):
-    """The success that an undo call rolls back, and its place among the calls that are rolled back together."""
+    """Which call an undo call rolls back, and its position in the rollback."""
 
     incarnation: int
-    """The incarnation of the succeeded call."""
+    """The incarnation (opening offset) of the call being rolled back."""
     entry: int
-    """The number of that call in its conversation or outer call. Higher numbers are undone first."""
+    """That call's entry number in the ledger of its conversation or parent. Higher numbers are undone first."""
     group: str
-    """Names the rollback or the outer call. Empty for an undo on its own."""
+    """Identifies the rollback or the parent call. Empty for a standalone undo."""
 
     def __str__(self) -> str:
         return f"{self.incarnation} {self.entry} {self.group}"
 
 
 def order_of(labels: Mapping[str, str]) -> Order | None:
-    """The order in the labels of an undo call, or None."""
     match = re.fullmatch("([0-9]{1,19}) ([0-9]{1,19}) (.*)", labels.get(ORDER, ""))
     return None if match is None else Order(int(match[1]), int(match[2]), match[3])

@@ -1,10 +1,10 @@
-"""A reason or an error that travels in the id of an event: `WHY/CHANCE DETAIL`.
+"""Encode the reason for an event in its id, as `CODE/NONCE DETAIL`.
 
-A decision repeats the id of its event, so every reader of decisions sees the remark. The payload cannot carry it,
-because the payload of a tool's unknown outcome is evidence for the undo. DETAIL has no slash, so a reader that takes
-the text before the last slash gets WHY alone.
+Example: `error: TimeoutError/<32 hex digits> read timed out`. Programs match CODE against `ReasonCode`, and DETAIL is
+mostly free text for people. Slashes in DETAIL are escaped, so CODE is always the text before the last slash.
 
-Programs compare WHY with the members of `Why`. DETAIL is for users.
+The id is used because each decision repeats it. The payload cannot be used: for a result with an unknown outcome, it is
+passed to the undo as evidence.
 """
 
 import re
@@ -17,48 +17,48 @@ DETAIL_CHARACTERS = 500
 
 
 class Why(StrEnum):
-    """The reasons that readers act on. Any other WHY is only shown, such as `error: TimeoutError`."""
+    """The codes that readers act on. Others, such as `error: TimeoutError`, are only displayed."""
 
     KEPT = "kept"
-    """Marks an OK by which an operator says that the effect stays."""
+    """Compensation OK: an operator chose to keep the effect."""
     KEPT_BY_THE_FENCE = "kept by the fence"
-    """Marks an OK by which a fence keeps the late success of a call that it finishes."""
+    """Compensation OK: a `Fence` accepted a late success instead of undoing it."""
     KEEPING = "keeping"
-    """Marks the Timeout that raises an epoch for an operator's OK. A compensator ignores its dispatch."""
+    """Timeout: starts an epoch for an operator's OK. Compensators ignore its dispatch."""
     FINISHED = "finished"
-    """Marks a SUCCESS that ends a doubt. DETAIL is a `finishing.FinishedBy`."""
+    """Result SUCCESS: resolves a call whose outcome was in doubt. DETAIL is a `FinishedBy` value."""
     LATE_ANSWER = "late answer"
-    """Marks the Timeout by which a fence takes up an escalated call, because its answer has come."""
+    """Timeout: a `Fence` resumes an escalated call because its result has arrived."""
     BY_HAND = "undone by hand"
-    """Marks an OK by which an operator says that the effect is gone."""
+    """Compensation OK: an operator removed the effect."""
     NO_UNDO = "no undo"
-    """Marks a failed compensation whose tool has no undo."""
+    """Compensation FAILED: the tool has no undo."""
     REFUSED = "refused"
-    """Marks a failed compensation that another try cannot help. DETAIL is its payload."""
+    """Compensation FAILED: a retry cannot help. DETAIL repeats the payload."""
     INNER_NO_UNDO = "refused: inner no undo"
-    """Marks a refused compensation whose last effect belongs to an inner call without an undo."""
+    """Compensation FAILED: the only remaining effect belongs to a nested call that has no undo."""
     NOT_UNDONE = "not undone"
-    """Marks any other failed compensation. DETAIL is its payload."""
+    """Compensation FAILED for any other reason. DETAIL repeats the payload."""
     SIZE = "size"
-    """Marks an unknown outcome that stands for an answer which is too large for the log."""
+    """Outcome UNKNOWN: sent instead of a result that is too large for the log."""
 
 
 ERROR = "error: "
-"""Begins the WHY of a function that has raised. The name of the error's class follows."""
+"""Starts the code for a raised exception. The exception's class name follows."""
 
 _REMARK = re.compile(r"([a-z ]{1,40}(?:: [^/]{1,200})?)/[0-9a-f]{32}(?: ([^/]*))?")
 _PLAIN_WHY = re.compile(r"[a-z ]{1,40}(?:: [\w.,: ]{1,200})?")
 
 
 class Remark(NamedTuple):
-    """A reason in a few words, and a sender's text about it. Each may be empty."""
+    """The CODE and DETAIL of an event id. Either may be empty."""
 
     why: str = ""
     detail: str = ""
 
 
 def event_id(why: str, chance: str, detail: str = "") -> str:
-    """The id of an event with this remark. `chance`: 32 hexadecimal digits. A long detail is cut."""
+    """Build an event id. `nonce` must be 32 hex digits. A long `detail` is truncated."""
     if not why:
         return chance
     if not detail:
@@ -67,7 +67,7 @@ def event_id(why: str, chance: str, detail: str = "") -> str:
 
 
 def remark_of(an_id: str) -> Remark:
-    """The remark in the id of an event. It is empty if the id has another form."""
+    """Parse an event id. Return an empty reason if the id has another format."""
     match = _REMARK.fullmatch(an_id)
     if match is None:
         return Remark()
@@ -76,7 +76,7 @@ def remark_of(an_id: str) -> Remark:
 
 
 def without_detail(an_id: str) -> str:
-    """The id of an event without the DETAIL of its remark, which may quote an error or an operator's note."""
+    """Remove DETAIL, which may quote an error message or an operator's note."""
     match = _REMARK.fullmatch(an_id)
     if match is None or match[2] is None:
         return an_id
@@ -84,12 +84,12 @@ def without_detail(an_id: str) -> str:
 
 
 def plain_why(an_id: str) -> str | None:
-    """The WHY in the id of an event, if it has only plain words. A model may read it, so other texts give None."""
+    """Return CODE if it is safe to show to a model (only words and basic punctuation), otherwise None."""
     match = _PLAIN_WHY.fullmatch(an_id.rpartition("/")[0])
     return None if match is None else match[0]
 
 
 def bounded(text: str) -> str:
-    """The text on one line, printable, and cut to DETAIL_CHARACTERS."""
+    """Collapse the text to one printable line of at most MAX_DETAIL_CHARS."""
     line = printable(" ".join(text[: 8 * DETAIL_CHARACTERS].split()))
     return line if len(line) <= DETAIL_CHARACTERS else line[: DETAIL_CHARACTERS - 1] + "…"

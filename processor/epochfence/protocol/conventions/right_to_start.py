@@ -1,16 +1,15 @@
-"""Which planner starts a tool.
+"""Elect the one planner (a client that opens calls) that may start a call's tool.
 
-Planners that run tools themselves have no journal, and a token may be started only once. Requests are cancelled and
-repeated, in one process or in several, and processes die. So the log says which planner starts the tool, and all
-planners read the same. The right to start belongs to an event. A planner that knows the event's id has the right:
+A tool may start at most once per epoch, but requests are cancelled and repeated, possibly in other processes, and
+planners keep no journal. So all planners derive the same winning event from the log, and its sender starts the tool:
 
-1. The id of the event that opens the call says how long its sender waits. If the event was decided within that time,
-   by the brokers' clocks, its sender starts the tool at once. No other planner may start it.
-2. If the event was decided later, its sender may be gone. Then a planner of the same name that is asked for the call
-   asks for the right, with a question. The first decided question has the right.
-3. If another program has opened the call, the ids say nothing about a right, and that program runs the tool.
+1. The opening ToolCall's id states a start window: `run within 2000 ms/...`. If it was decided within that window, by
+   broker timestamps, its sender is still waiting, and it wins.
+2. If it was decided later, its sender may have stopped waiting. Any planner with the same name that gets a request for
+   the call then claims the start with a state query whose id begins with `run/`. The first decided claim wins.
+3. A ToolCall without a window comes from another kind of client, and always wins.
 
-If a planner dies after step 1 and before it starts the tool, the tool does not run. The call is fenced at its deadline.
+If the winner crashes before starting the tool, the tool never runs and the call is fenced at its deadline.
 """
 
 import re
@@ -18,33 +17,31 @@ from collections.abc import Sequence
 from typing import Protocol
 
 HOLD_MAX_MS = 2_000
-"""The longest time in an opening's id. A planner waits at least twice as long for the decision."""
+"""A planner waits at least twice the length of its start window for the decision."""
 ASKING_WHY = "run"
-"""The WHY of a question for the right. It has no time limit, because brokers' clocks may differ."""
+"""The event id prefix of a claim. Claims have no window, because brokers' clocks may differ."""
 _OPENING = re.compile(r"run within ([0-9]{1,9}) ms/.*")
 
 
 class DecidedEvent(Protocol):
-    """An event about the call, as its decision shows it."""
-
     @property
     def event_id(self) -> str:
         """The id that its sender chose."""
 
     @property
     def waited_ms(self) -> int:
-        """The time from its append to its decision, by the brokers' clocks."""
+        """The time between the event and its decision, by broker timestamps."""
 
 
 def opening_why(answer_timeout_ms: int) -> str:
-    """The WHY of a ToolCall whose sender runs the tool, and waits this long for the decision."""
+    """Return the event id prefix for a ToolCall whose sender waits `response_timeout_ms` for the decision."""
     return f"run within {min(HOLD_MAX_MS, answer_timeout_ms // 2)} ms"
 
 
 def holder(facts: Sequence[DecidedEvent]) -> str | None:
-    """The id of the event that has the right to start epoch 1, or None if no event has it yet.
+    """Return the id of the event whose sender may start epoch 1, or None if there is no winner yet.
 
-    `facts` has all decided events of the call, in order.
+    `events` must be all of the call's decided events, in order.
     """
     opening = facts[0]
     within = _OPENING.fullmatch(opening.event_id)

@@ -1,7 +1,7 @@
-"""The ledger `tries/<call>` of a finishing call. A call that answers in time has no entry.
+"""The ledger in which replicas coordinate retries of a call whose outcome is in doubt.
 
-Each entry is the whole state, and is appended with an expected count. So the ledger orders all that replicas do about
-the call: one of them starts the next try, and a call is either kept or undone, never both.
+Each entry holds the complete state and is appended with an expected entry count (compare-and-set). So only one replica
+starts the next attempt, and a call is either kept or undone, never both. A call that returns on time has no entries.
 """
 
 from dataclasses import dataclass
@@ -11,49 +11,44 @@ from typing import Any, Self
 from epochfence.protocol.conventions.ledgers import CallRef, Fields, Ledger, UndoLeaseEntry
 
 FIRST_LEASE = -1
-"""A value of `runs_until_ms` from a writer that did not know the timeout.
-
-The first try then keeps the lease that it had without an entry.
-"""
+"""A `lease_until_ms` that leaves the first attempt's default lease in force, if the writer lacks the timeout."""
 
 BARS_OLDER_REPLICAS = UndoLeaseEntry(runs_until_ms=2**62)
-"""The first entry in the call's ledger `undos`, written before the first entry of its tries, or earlier.
+"""A lease that never expires, written as the call's first undo lease before any attempt is recorded.
 
-It is a turn that never ends. Version 0.3.0 does not know finishing, and it runs no undo during another process's turn.
+Version 0.3.0 would undo a call that is still being retried, but it never does so while another process has the lease.
 """
 
 
 class Ending(StrEnum):
-    """The end of the finishing. After it no try begins."""
+    """How retrying ended. No attempt starts once this is set."""
 
     KEPT = "kept"
-    """An answer came after the fence, and the effect stays."""
+    """A result arrived after the call was fenced, and its effect is kept."""
     ABSENT = "absent"
-    """No try has had an effect, and none can still have one."""
+    """No attempt had an effect, and none still can."""
     DROPPED = "dropped"
-    """The doubt cannot be ended. The call is undone, or it needs an operator."""
+    """The outcome could not be determined. The call is undone or escalated."""
     TAKEN_BACK = "taken back"
-    """The effect is not wanted any more. The call is undone, or it needs an operator."""
+    """The effect is no longer wanted. The call is undone or escalated."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tries:
-    """The tries of a call. Times are the log's."""
+    """A call's retry state. Times use the log's clock."""
 
     begun: int = 1
-    """The number of the newest try."""
     runs_until_ms: int = 0
-    """The end of the lease of a try that runs, or 0 if no try runs. Its process renews the lease."""
+    """When the running attempt's lease expires unless renewed, or 0 if no attempt is running."""
     lands_until_ms: int = 0
-    """A request of a try that has ended, or has lost its lease to another try, may land until this time."""
+    """An attempt that has ended or lost its lease may still take effect at the backend until this time."""
     ending: Ending | None = None
     answer_seq: int | None = None
-    """For KEPT: the `seq` of the decision whose dispatch has the answer."""
+    """For KEPT: the `seq` of the decision whose dispatch carries the result."""
     retry_after_ms: int = 0
-    """The backend wants no request before this time."""
+    """The earliest time for the next attempt, as requested by the backend."""
 
     def to_fields(self) -> dict[str, Any]:
-        """The JSON object that is stored."""
         return {
             "begun": self.begun,
             "runs_until_ms": self.runs_until_ms,
@@ -65,7 +60,6 @@ class Tries:
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        """Read a stored entry."""
         ending = None if fields["ending"] is None else Ending(fields["ending"])
         return cls(
             fields["begun"],
@@ -78,5 +72,4 @@ class Tries:
 
 
 def tries(call: CallRef) -> Ledger[Tries]:
-    """The ledger of a call's tries."""
     return Ledger(f"tries/{call}", Tries.from_fields)
