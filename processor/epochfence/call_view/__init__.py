@@ -1,11 +1,11 @@
-"""The state of a call as a reader sees it. Nothing here reads a log or a clock.
+"""Derives the user-facing state of a tool call from the processor's decisions, without I/O.
 
-- `view`: `CallView`, the one fold of a call's decisions.
-- `states`: the seven words for users, from one decision or from a record of the table.
-- `dispatches`: when the dispatch of a decision is open.
+- `view`: `CallView`, which accumulates a call's decisions.
+- `states`: the seven states. For example, a booking that times out goes from "running" to "being undone" to "undone".
+- `dispatches`: whether an instruction to run a tool or undo is still pending.
 
-Stories, reports, alerts and the clients' answers are projections of a `CallView`. The audit's proof does not use it,
-because a proof must not depend on the code whose results it checks.
+Summaries, reports, alerts and client results are all derived from `CallView`. The audit's verifier avoids it, to stay
+independent of the code that it checks.
 """
 
 from epochfence.call_view.states import State, state_after, state_of_record

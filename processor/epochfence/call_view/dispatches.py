@@ -1,4 +1,8 @@
-"""When a dispatch is open: a decision has released it, and no later decision has ended it."""
+"""Determines whether a dispatch is still pending.
+
+A dispatch is the part of a decision that tells a client to run a tool (CALL) or its undo (COMPENSATE). It is valid for
+one epoch of the call, until a later decision ends it. The compensator is the client that runs undos.
+"""
 
 from epochfence.protocol.conventions.closings import prepares_keeping
 from epochfence.protocol.decisions import Decision, Dispatch
@@ -9,17 +13,17 @@ _ANSWERED = frozenset({Verdict.COMMIT, Verdict.SETTLE, Verdict.ESCALATE})
 
 
 def released_by(decision: Decision) -> Dispatch | None:
-    """The dispatch that a client must run after this decision. An epoch that is raised to keep an effect has none."""
+    """Return the dispatch to run, if any. An epoch opened only to close the call by hand has nothing to run."""
     if decision.dispatch is None or prepares_keeping(decision):
         return None
     return decision.dispatch
 
 
 def ends_dispatch(decision: Decision, action: Action, token: tuple[int | None, int]) -> bool:
-    """Whether a later decision about a call ends the dispatch with this action and (incarnation, epoch).
+    """Return whether a later decision ends the dispatch with this action and (incarnation, epoch) token.
 
-    A CALL ends with its epoch, or when the call is not in flight any more. A COMPENSATE ends with its epoch, or when a
-    compensator has answered it. A call that the watchdog has escalated still waits for its compensator.
+    Any dispatch ends with its epoch. A CALL also ends once the call is no longer in flight, and a COMPENSATE once the
+    compensator's result is accepted. An escalation by the watchdog leaves a COMPENSATE pending.
     """
     if (decision.incarnation, decision.live_epoch) != token:
         return True

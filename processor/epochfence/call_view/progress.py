@@ -1,7 +1,8 @@
-"""How far an unfinished call has come, for the clients that must end it: `CallProgress.take(decision, at_ms)`.
+"""Tracks an unfinished call, so that clients can schedule its recovery and undo retries.
 
-`CallView` has the times of the events, which users ask for. A deadline or a backoff begins with a decision, which may
-come much later than its event. So the times here are those of the decisions.
+Times here are those of the decisions, because deadlines and backoffs start when an event is decided. `CallView` uses
+event times, which can be much earlier. A dispatch is a decision's instruction to run the tool or its undo. Each one
+starts an epoch, and a call has a limited number of epochs.
 """
 
 from dataclasses import dataclass
@@ -14,31 +15,30 @@ from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, St
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class CallProgress:
-    """One call, from the decision that has opened it, or opened it again, until `ends_call`."""
+    """A call's progress from the decision that opened or reopened it until `ends_call` is true."""
 
     opened_ms: int | None = None
-    """None if the reading began after the call had opened."""
+    """None if reading started after the call opened."""
     finishes: bool = False
-    """Whether it is known to be a finishing call."""
+    """Whether the call is known to use forward recovery: if in doubt, it is completed instead of undone."""
     given_up_ms: int | None = None
     is_cancelled: bool = False
-    """Whether a caller or an operator has said that its effect is not wanted."""
+    """Whether the caller or an operator no longer wants the effect."""
     heard_ms: int | None = None
-    """When the newest answer of its tool came."""
     has_failed_late: bool = False
-    """Whether that answer came after the fence, and says that its try had no effect."""
+    """Whether the latest result arrived after the abort and reported that its attempt had no effect."""
     needs_epoch: bool = False
-    """A late answer came when no epoch was left."""
+    """Whether a late effect needs an undo, but the call has run out of epochs."""
     is_escalated: bool = False
     failures: int = 0
-    """The failures of its undo, since the undo was last asked for."""
+    """Failed attempts since the undo was last requested."""
     first_failed_ms: int = 0
     failed_ms: int = 0
     try_seq: int = 0
-    """The `seq` of the newest dispatch or failure. It names the next try of the undo in all replicas."""
+    """The `seq` of the latest dispatch or failure, which identifies the next undo attempt across replicas."""
 
     def take(self, decision: Decision, at_ms: int) -> None:
-        """Add the next decision about the call. `at_ms` is its time in the log."""
+        """Apply the call's next decision. `at_ms` is the decision's timestamp in the log."""
         if decision.dispatch is not None:
             self._take_dispatch(decision, decision.dispatch.action, at_ms)
         if decision.event is EventType.RESULT:
@@ -86,12 +86,12 @@ def lacks_epoch(decision: Decision) -> bool:
 
 
 def asks_for_new_undo(decision: Decision) -> bool:
-    """Whether the compensation that this decision releases is a new request, and not a retry."""
+    """Whether the undo that this decision dispatches is a new request and not a retry."""
     return decision.event is not EventType.COMPENSATION and decision.cause is not Cause.WATCHDOG
 
 
 def cancels(decision: Decision) -> bool:
-    """Whether the decision accepts a Timeout by which a caller or an operator gives up the effect of the call."""
+    """Whether the decision accepts a cancellation, which a caller or operator sends as a Timeout event."""
     if decision.event is not EventType.TIMEOUT or decision.verdict is Verdict.REJECT:
         return False
     if decision.cause is Cause.OPERATOR:

@@ -1,12 +1,11 @@
-"""Tells an undo that ran twice from the other causes of the reason DOUBLE_COMPENSATION.
+"""Detects undos that really ran twice, for the processor's metrics.
 
-The fold gives that reason to each OK whose execution is not the first one under its key. But an operator and a fence
-also send an OK to close a call, and they run no undo:
+An OK is a Compensation event that reports success. The processor flags one as DOUBLE_COMPENSATION if another execution
+already sent an OK for the same compensation key. But operators and fences also send an OK to close a call without
+running an undo, so the flag alone overcounts.
 
-| the first OK | a later OK of an operator | a later OK of an undo              |
-|--------------|---------------------------|------------------------------------|
-| an undo's    | no repetition             | a repetition                       |
-| any other    | no repetition             | a repetition from the second undo  |
+For example, an operator closes a call, and then its undo succeeds. That OK is flagged, although the undo ran only once.
+Only an OK from a second undo execution is a repeat.
 """
 
 from collections import OrderedDict
@@ -25,21 +24,21 @@ _KEPT = KEPT_EXECUTION_ID.encode()
 class _ClosedWithoutUndo(NamedTuple):
     incarnation: int | None
     first_undo: str | None = None
-    """The execution_id of the first undo that has answered since."""
+    """The first undo execution that succeeded after the call was closed."""
 
 
 class RepeatedUndos:
-    """Follows the OKs of one partition. Taking a decision again, as after an abort, gives the same answer."""
+    """Tracks one partition's OKs. Replaying a decision, as after an aborted transaction, gives the same result."""
 
     def __init__(self) -> None:
         self._closed: OrderedDict[bytes, _ClosedWithoutUndo] = OrderedDict()
 
     def may_need(self, key: bytes, value: bytes) -> bool:
-        """Whether `take` may need the decision about this encoded Compensation, even if it is the call's first OK."""
+        """Check, without decoding it, whether `observe` must see this Compensation even if it is not flagged."""
         return key in self._closed or _BY_HAND in value or _KEPT in value
 
     def take(self, decision: Decision) -> bool:
-        """Take the next decision, and return whether it shows that an undo has run again."""
+        """Process the next decision, and return whether it shows a repeated undo."""
         if decision.outcome is not Outcome.OK:
             return False
         key = decision.call_id.encode()

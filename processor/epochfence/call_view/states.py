@@ -1,4 +1,9 @@
-"""The seven words for the state of a call. Each call is in exactly one state."""
+"""Maps the protocol's statuses and flags to the seven call states that users see.
+
+Status COMMITTED needs the most care, because a call commits when either its result or its undo is accepted. A late
+result can still report an effect afterwards (`orphaned_effect`). The call is then `unsettled` until a further undo, the
+clean-up, succeeds.
+"""
 
 from enum import StrEnum
 
@@ -10,22 +15,22 @@ from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reas
 
 
 class State(StrEnum):
-    """The state of a call in plain words."""
+    """The user-facing state of a call."""
 
     RUNNING = "running"
-    """The tool has not answered yet, or a fence that finishes the call still waits for its answer."""
+    """The tool has not returned yet, or a fence is still trying to complete the call."""
     DONE = "done"
-    """The tool succeeded, and its effect stands."""
+    """The tool succeeded, and its effect remains."""
     FAILED = "failed"
     """The tool had no effect, or did not start."""
     BEING_UNDONE = "being undone"
-    """The call was given up or rolled back, and its undo has not succeeded yet."""
+    """The call was aborted or rolled back, and its undo has not succeeded yet."""
     UNDONE = "undone"
     """The undo has succeeded, or an operator has undone the effect."""
     KEPT = "kept"
-    """The call was given up, and its effect stays: an operator has decided so, or a fence has kept its late success."""
+    """The call was aborted, but an operator chose to keep its effect, or a fence accepted its late success."""
     NEEDS_A_PERSON = "needs a person"
-    """An effect may stand, and the processor sends no further undo."""
+    """Escalated to an operator: an effect may exist, and the processor will dispatch no further undo."""
 
     @property
     def is_open(self) -> bool:
@@ -42,7 +47,7 @@ _OF_STATUS = {
 
 
 def state_named(word: str) -> State:
-    """The state with this name. `-` and `_` may stand for a space. Raises UsageError if there is none."""
+    """Parse a state name, accepting `-` or `_` for spaces. Raises UsageError if it is unknown."""
     try:
         return State(word.strip().lower().replace("-", " ").replace("_", " "))
     except ValueError:
@@ -51,9 +56,9 @@ def state_named(word: str) -> State:
 
 
 def state_after(decision: Decision) -> State | None:
-    """The state of the call after this decision. None if the decision is about no call, or changes nothing.
+    """Return the call's state after this decision, or None if it changes nothing or is not about a call.
 
-    One decision does not show that a fence finishes the call, or that another call undoes it. A `CallView` does.
+    A single decision does not reveal forward recovery or a rollback by another call. Use `CallView` for those.
     """
     if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
         return None
@@ -77,9 +82,9 @@ def state_after(decision: Decision) -> State | None:
 
 
 def state_of_record(record: CallRecord) -> State:
-    """The state of a call by its record in the table.
+    """Return a call's state from its record in the epoch table.
 
-    A record does not show whether the last try of a clean-up has failed. So that try already needs an operator.
+    The record does not show whether the final clean-up attempt has failed, so that attempt already counts as escalated.
     """
     if record.status is not Status.COMMITTED:
         return _OF_STATUS.get(record.status, State.NEEDS_A_PERSON)
@@ -97,12 +102,12 @@ def state_of_record(record: CallRecord) -> State:
 
 
 def is_cleaning_up(record: CallRecord) -> bool:
-    """Whether the committed call has an unanswered compensation that covers every late effect."""
+    """Whether a committed call has a pending undo that was dispatched after its latest late effect."""
     return record.cleanup_in_flight and record.orphan_epoch != record.live_epoch
 
 
 def taken_back(of_undo: State) -> State:
-    """The state of a succeeded call, given the state of the call that undoes it."""
+    """Return the state of a successful call, given the state of the separate call that rolls it back."""
     if of_undo is State.RUNNING:
         return State.BEING_UNDONE
     if of_undo is State.FAILED:

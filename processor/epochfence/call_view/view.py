@@ -1,17 +1,16 @@
-"""The one fold of a call's decisions for readers: `CallView.take(decision)`.
+"""`CallView` accumulates the processor's decisions about one tool call into its user-facing state.
 
-A decision repeats the status and the live epoch of its call, so a view may begin with any decision and may miss some.
-It has the right state after the next change, and lacks only the facts of the decisions that it has not seen.
+Every decision repeats the call's status and live epoch, so a view may start anywhere or skip decisions. Its state is
+correct again after the next change, and only the details from the skipped decisions are missing.
 
-One step:
+Terms used in the public fields:
+- answer: the tool's result. given up: aborted, which triggers the undo.
+- finishing: forward recovery, in which the fence completes a call with an unknown outcome instead of undoing it.
+- OK: a Compensation event that closes the call, sent by a successful undo, an operator or a fence.
+- kept: aborted, but closed with its effect left in place.
+- reported effect: one that the tool reported after the call had committed, and for which no undo was dispatched.
 
-1. Copy the position that the decision states: status, live epoch, unsettled.
-2. Note the facts of the event: the opening, the tool's answer, or the compensator's answer.
-3. Note the dispatch. The first compensation is the moment at which the call was given up.
-4. Find the word for the state. `states.state_after` gives it for one decision, and `_next_state` corrects it in the
-   three cases that need an earlier decision.
-
-The undo of a succeeded call is a call of its own. `with_undo` joins the two.
+A successful call is rolled back by a separate call. `with_undo` merges the two views.
 """
 
 from collections.abc import Iterable
@@ -47,10 +46,10 @@ _WHY_OF_CAUSE = {
 
 @dataclass(slots=True)
 class CallView:
-    """One call, in one incarnation. Give `take` its decisions in order. Times are the brokers', in ms."""
+    """The state of one call. Pass its decisions to `take` in order. Times are broker timestamps in ms."""
 
     KEEPS_BODIES: ClassVar[bool] = False
-    """Whether `arguments` and `answer` are set. They may be large, and only a story shows them."""
+    """Whether to store `arguments` and `answer`, which may be large. Only the `Story` subclass does."""
 
     call_id: str
     incarnation: int | None = None
@@ -60,7 +59,7 @@ class CallView:
     """From the ToolCall. Decisions do not repeat them."""
     arguments: bytes | None = None
     answer: bytes | None = None
-    """The payload of the tool's answer, also of a late one."""
+    """The payload of the tool's result, even if it arrived late."""
     idempotency_key: str = ""
     timeout_ms: int | None = None
     opened_at_ms: int | None = None
@@ -68,39 +67,39 @@ class CallView:
     """The time of the last change of `state`."""
     given_up_at_ms: int | None = None
     given_up_by: str | None = None
-    """`timeout`, `watchdog`, `cancelled`, `operator`, `error`, or `request` if a succeeded call was rolled back."""
+    """`timeout`, `watchdog`, `cancelled`, `operator`, `error`, or `request` for a rollback."""
     tool_outcome: Outcome | None = None
-    """SUCCESS or FAILURE if the tool has answered, in time or late. UNKNOWN if it has raised."""
+    """SUCCESS or FAILURE if the tool reported a result, on time or late. UNKNOWN if it raised."""
     answered_at_ms: int | None = None
     tool_error: str | None = None
     undo_failures: int = 0
     undo_error: str | None = None
-    """The newest error of the undo."""
+    """The undo's latest error."""
     has_undo: bool = True
-    """False if the ToolCall or a compensator has said that the tool has no undo."""
+    """False if the ToolCall or a compensator reported that the tool has no undo."""
     is_reported: bool = False
     """Whether the tool has reported an effect after the commit, and no undo was sent since."""
     is_only_flagged: bool = False
-    """Whether no command can undo a reported effect, because rules 1 have decided it or dropped the arguments."""
+    """Whether a reported effect must be undone manually, as rules version 1 decided it or dropped the arguments."""
     resolved_by: str | None = None
-    """The name that an operator gave with `resolve --done` or `--keep`. The log does not prove it."""
+    """The unverified name that an operator gave with `resolve --done` or `--keep`."""
     note: str | None = None
     undo_call_id: str | None = None
-    """The call that undoes this succeeded call."""
+    """The call that rolls back this successful call."""
     holds_up_others: bool = False
-    """Whether its undo is one of a rollback or an outer call, which undo their calls one after another."""
+    """Whether its undo is part of a sequence (a rollback, or a parent's undo), so that others wait for it."""
     outer_state: State | None = None
-    """The state of a call around this succeeded one, if that is being undone or needs an operator."""
+    """The state of an enclosing call that is being undone or is escalated, if this call succeeded."""
     log_options: str = ""
-    """The options by which a command finds the log, such as `--log file:shop.epochfence`."""
+    """The CLI options that select this log, such as `--log file:shop.epochfence`."""
     seq: int = 0
-    """The `seq` of the newest decision that `take` has got."""
+    """The `seq` of the last decision applied."""
     has_state: bool = False
-    """False until a decision has given the state."""
+    """False while `state` is only the default."""
 
     _: KW_ONLY
 
-    # The position in the protocol, as the newest decision states it.
+    # Protocol state, copied from the latest decision.
     status: Status | None = None
     live_epoch: int = 0
     unsettled: bool = False
@@ -108,38 +107,38 @@ class CallView:
     # The tool.
     did_not_start: bool = False
     is_finishing: bool = False
-    """Whether a fence waits for the answer of the call in doubt, and has not begun to undo it."""
+    """Whether a fence is waiting for the call's result instead of undoing it."""
     answer_source: FinishedBy | None = None
-    """The source of a success that came after a doubt."""
+    """How a success was obtained after the outcome had been unknown."""
     is_resent: bool = False
-    """Whether the try of that success began because a lookup had found nothing."""
+    """Whether the successful attempt was sent because a lookup had found no effect."""
     is_finished: bool = False
-    """Whether a fence has made that success the answer of the call."""
+    """Whether a fence accepted that success as the call's result."""
     kept_answer_seq: int | None = None
-    """If a fence has kept the call: the `seq` of the decision whose dispatch has the answer as its evidence."""
+    """For a call kept by a fence, the `seq` of the decision whose `dispatch.evidence` holds the result."""
 
     # The undo.
     given_up_why: str | None = None
-    """The reason of the first compensation, in plain words that a model may read."""
+    """Why the call was first aborted, in text that is safe to show to a model."""
     undo_failure: UndoFailure | None = None
-    """The kind of the newest failure of the undo."""
+    """The kind of the undo's latest failure."""
     undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
-    """The time of the newest failure of the undo. `exclude` keeps it out of the publisher's file."""
+    """When the undo last failed. `exclude` keeps it out of the publisher's file."""
     closed_by: Closer | None = None
-    """The sender of the OK that has closed the live epoch. None if the view has seen no such OK."""
+    """Who sent the OK that closed the live epoch, if the view has seen one."""
     has_needed_a_person: bool = False
-    """Whether the call has needed an operator since it opened, or since a late effect opened it again."""
+    """Whether the call was escalated since it opened, or since a late effect reopened it."""
 
     # An effect that is reported after the commit, with `orphans = REPORT`.
     reported_in_epoch: int | None = None
-    """The live epoch at the newest report. An OK of a later epoch undoes the effect, and sets this to None."""
+    """The live epoch at the latest report. Cleared when an undo in a later epoch succeeds."""
     was_not_final: bool = False
     """Whether a success was reported after the compensator's OK."""
     has_arguments: bool = False
     lost_arguments: bool = False
-    """Whether rules 1 dropped the arguments with the commit."""
+    """Whether the arguments were dropped on commit, as happens under rules version 1."""
 
-    # ---- projections ------------------------------------------------------------------------------------------------
+    # ---- derived properties ------------------------------------------------------------------------------------------
 
     @property
     def conversation(self) -> str | None:
@@ -148,17 +147,17 @@ class CallView:
 
     @property
     def outer(self) -> str | None:
-        """The id of the call within which this call was made, or None."""
+        """The id of the parent call, or None."""
         return relations.outer_of(self.call_id, self.labels)
 
     @property
     def undoes(self) -> str | None:
-        """The id of the succeeded call that this call undoes, or None."""
+        """The id of the successful call that this call rolls back, or None."""
         return relations.undone_by(self.call_id, self.labels)
 
     @property
     def began_ms(self) -> int:
-        """The time of the opening, or else of the last change."""
+        """When the call opened or, if that was not seen, when its state last changed."""
         if self.opened_at_ms is None:
             return self.changed_at_ms
         return self.opened_at_ms
@@ -170,22 +169,22 @@ class CallView:
 
     @property
     def is_answered(self) -> bool:
-        """Whether the tool has said how it ended. If not, its request may have landed after the undo."""
+        """Whether the tool reported a definite outcome. If not, its request may have landed after the undo."""
         return self.tool_outcome in (Outcome.SUCCESS, Outcome.FAILURE) or not self.has_tool
 
     @property
     def is_unchecked(self) -> bool:
-        """Whether the tool has not said how it ended, and no operator has looked at the effect and closed the call."""
+        """Whether the tool's outcome is unknown and no operator has resolved the call."""
         return not self.is_answered and self.closed_by is not Closer.PERSON
 
     @property
     def is_under_way(self) -> bool:
-        """Whether the caller has stopped waiting, and a fence still waits for the answer."""
+        """Whether the caller has stopped waiting, but a fence is still waiting for the result."""
         return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.is_finishing
 
     @property
     def is_success(self) -> bool:
-        """Whether the call has an answer and an effect that a rollback can roll back."""
+        """Whether the call has a result, and an effect that can be rolled back."""
         return self.state is State.DONE or self.kept_by is Closer.FENCE
 
     @property
@@ -197,26 +196,26 @@ class CallView:
 
     @property
     def finished_by(self) -> FinishedBy | None:
-        """How a fence has ended the doubt about the call. None if it has not, or if the tool answered in time."""
+        """How forward recovery obtained the result. None if it has not, or if the tool returned in time."""
         if not self.is_finished:
             return None
         return self.answer_source or FinishedBy.LATE_ANSWER
 
     @property
     def refusal(self) -> str | None:
-        """The reason if the undo has said that another try cannot help now, or None."""
+        """The reason, if the undo reported that retrying cannot help now."""
         if self.undo_failure not in (UndoFailure.REFUSED, UndoFailure.INNER_NO_UNDO):
             return None
         return (self.undo_error or "").partition(": ")[2]
 
     @property
     def can_be_undone(self) -> bool:
-        """False if the tool has no undo, or the only effect that is left belongs to an inner call without one."""
+        """False if the tool has no undo, or the only remaining effect belongs to a nested call without one."""
         return self.has_undo and self.undo_failure is not UndoFailure.INNER_NO_UNDO
 
     @classmethod
     def of(cls, call_id: str, decisions: Iterable[Decision]) -> Self:
-        """The view after these decisions about one incarnation of the call."""
+        """Build a view from the decisions about one incarnation (one use of the call id)."""
         view = cls(call_id)
         for decision in decisions:
             view.take(decision)
@@ -227,15 +226,14 @@ class CallView:
         return decision.status is None or decision.incarnation == self.incarnation
 
     def is_continued_by(self, decision: Decision) -> bool:
-        """Whether a decision with this call_id continues this call.
+        """Like `is_about`, but also exclude the first decision of any call.
 
-        The first decision of a later call does not. That decision is known by its `call_seq`, because cancelled calls
-        have no incarnation.
+        This tests `call_seq`, because cancelled calls have no incarnation to tell them apart.
         """
         return decision.call_seq != 1 and self.is_about(decision)
 
     def with_undo(self, undo: "CallView") -> Self:
-        """The view of this succeeded call together with the call that undoes it."""
+        """Return this successful call's view merged with that of the call that rolls it back."""
         if not self.is_success or undo.state is State.FAILED:
             return self
         return replace(
@@ -257,10 +255,10 @@ class CallView:
             holds_up_others=undo.holds_up_others,
         )
 
-    # ---- the step ---------------------------------------------------------------------------------------------------
+    # ---- applying decisions ------------------------------------------------------------------------------------------
 
     def take(self, decision: Decision, event: Event | None = None) -> bool:
-        """Add the next decision. `event` is the event that it answers, if known. Returns whether the state changed."""
+        """Apply the next decision, with its input event if available. Return whether `state` changed."""
         if decision.status is None:
             return False
         self._take_position(decision)
@@ -279,7 +277,7 @@ class CallView:
         return self._enter(self._next_state(decision), decision.input.timestamp_ms)
 
     def take_tool_call(self, call: ToolCall) -> None:
-        """Add the facts that only the ToolCall has. Call this before `take`."""
+        """Apply the metadata that only the ToolCall event carries. Call this before `take`."""
         order = relations.order_of(call.labels)
         self.labels = call.labels
         self.holds_up_others = order is not None and bool(order.group)
@@ -328,10 +326,10 @@ class CallView:
         self.arguments = self.arguments or dispatch.arguments
         if self.answer_source is None:
             self.answer = self.answer or dispatch.evidence
-        else:  # an earlier try may have left the evidence of an error
+        else:  # prefer the newer payload: the stored one may be an earlier attempt's error
             self.answer = dispatch.evidence or self.answer
 
-    # ---- the tool's answer ------------------------------------------------------------------------------------------
+    # ---- tool results ------------------------------------------------------------------------------------------------
 
     def _take_result(self, decision: Decision, event: Event | None) -> None:
         if decision.reason is Reason.OVERSIZED:
@@ -358,7 +356,7 @@ class CallView:
             self.is_finished |= self.answer_source is not None and decision.verdict is Verdict.COMMIT
 
     def _is_news(self, result: Decision) -> bool:
-        """Whether a Result says more about the tool than the view knows."""
+        """Return whether this result should replace what is known about the tool's outcome."""
         if result.outcome is Outcome.UNKNOWN and self.tool_outcome is Outcome.SUCCESS:
             return False
         if result.verdict is not Verdict.REJECT or result.orphaned_effect:
@@ -366,21 +364,21 @@ class CallView:
         return result.reason is Reason.STALE_EPOCH and not self.is_answered
 
     def _take_report(self, decision: Decision) -> None:
-        """The tool reports an effect after the commit, and the processor sends no undo for it."""
+        """Record an effect that was reported after the commit and got no undo."""
         self.is_reported = True
-        if decision.unsettled:  # no epoch is left
+        if decision.unsettled:  # the call has run out of epochs for further undos
             return
         self.reported_in_epoch = decision.live_epoch
         self.is_only_flagged = self.lost_arguments or decision.rules_version == 1
         if decision.outcome is Outcome.SUCCESS and decision.committed_by is CommittedBy.COMPENSATION:
             self.was_not_final = True
 
-    # ---- the compensator's answer -----------------------------------------------------------------------------------
+    # ---- undo results ------------------------------------------------------------------------------------------------
 
     def _is_overruled(self, decision: Decision) -> bool:
-        """Whether the decision rejects an OK that says nothing new. So the first of two operators wins.
+        """Return whether this is a rejected OK that should be ignored, so that the first of two operators wins.
 
-        A rejected OK still counts in two cases: an undo has run for a kept call, or an operator confirms an undo.
+        A rejected OK still counts if an undo ran for a kept call, or if an operator confirms an undo.
         """
         if decision.outcome is not Outcome.OK or decision.verdict is not Verdict.REJECT:
             return False
@@ -421,17 +419,17 @@ class CallView:
             self.undo_failed_at_ms = decision.input.timestamp_ms
             self.undo_error = _error_in(decision) or _refusal_in(payload) or self.undo_error
 
-    # ---- the word for the state -------------------------------------------------------------------------------------
+    # ---- state transitions -------------------------------------------------------------------------------------------
 
     def _next_state(self, decision: Decision) -> State | None:
-        """The state after the decision, or None if the decision says nothing new about it."""
+        """Return `state_after(decision)`, corrected in the three cases that depend on earlier decisions."""
         state = state_after(decision)
         if state is None and self.state is State.KEPT and decision.reason is Reason.DOUBLE_COMPENSATION:
-            state = State.UNDONE  # an undo was on its way
+            state = State.UNDONE  # an undo was already running when the call was kept
         if self.is_reported and state in (State.UNDONE, State.KEPT):
-            return State.NEEDS_A_PERSON  # this OK answers an undo that was sent before the effect
+            return State.NEEDS_A_PERSON  # this undo was dispatched before the effect was reported
         if self.is_finishing and state is State.BEING_UNDONE:
-            return State.RUNNING  # the fence holds the compensation back
+            return State.RUNNING  # the fence defers the undo during forward recovery
         return state
 
     def _enter(self, state: State | None, at_ms: int) -> bool:
@@ -454,7 +452,7 @@ def _given_up_why(decision: Decision) -> str:
 
 
 def _error_in(decision: Decision) -> str | None:
-    """The error in the remark of an event, for an operator."""
+    """Format the error that the sender encoded in the event id."""
     why, detail = remarks.remark_of(decision.input.event_id)
     if why == Why.SIZE:
         return "its answer is too large for the log"
@@ -467,7 +465,7 @@ def _error_in(decision: Decision) -> str | None:
 
 
 def _refusal_in(payload: bytes | None) -> str | None:
-    """Why nothing was done, by the payload of an answer, for an operator."""
+    """Explain from a failure's payload why it had no effect."""
     if not payload:
         return None
     reason = no_effect_reason(payload)

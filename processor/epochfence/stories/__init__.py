@@ -1,13 +1,12 @@
-"""The story of a call in plain words. The terminal, the pages, JSON and the alerts all render this one model.
+"""Human-readable summaries of tool calls, shared by the CLI, web pages, JSON output and alerts. No I/O.
 
-- `story`: a `CallView` with its arguments, its answer and its texts.
-- `sentences`: the outcome of a call, in sentences.
-- `commands`: the commands that an operator can type.
-- `causes`: short keys by which escalated calls are grouped.
-- `backend_uuid`: the UUID by which a backend may know a call.
-- `bodies`: arguments and answers as JSON values.
-
-Nothing here reads a log or a clock.
+A `Story` is the summary of one call, for example: "book timed out after 5 s and succeeded 2 s later. It is undone."
+- `story`: the `Story` class.
+- `sentences`: builds its text.
+- `commands`: the CLI commands suggested to an operator.
+- `causes`: keys for grouping escalated calls.
+- `backend_uuid`: the UUID under which a backend may have stored a call.
+- `bodies`: decodes arguments and results.
 """
 
 from epochfence.call_view import State, state_after, state_of_record

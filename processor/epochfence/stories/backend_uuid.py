@@ -1,7 +1,7 @@
-"""The UUID by which a backend may know a call: the `this_call().uuid` of its tool.
+"""Recomputes the `this_call().uuid` that a tool received, so that an operator can search the backend for it.
 
-An operator who does not find a UUID in the backend concludes that there is no effect. So a story has none unless a
-tool was given it. It is derived from the idempotency key alone, so it tells no more than that key does.
+An operator who finds no match will conclude that the call had no effect, so a UUID is shown only if a tool really
+received it. It is derived from the idempotency key and reveals nothing beyond that key.
 """
 
 from epochfence.call_view import CallView
@@ -14,8 +14,9 @@ from epochfence.wire.call_uuid import uuid_of
 
 
 def backend_uuid(story: CallView) -> str | None:
-    """The UUID that the call's tool got, or None. The undo of a success has the UUID of that success."""
-    if not story.idempotency_key or is_proxied(story):  # the proxy forwards a request as the client has sent it
+    """Return the tool's UUID, or None. A call that rolls back another returns the original call's UUID."""
+    # The MCP proxy forwards requests unchanged, so its backends never see the UUID.
+    if not story.idempotency_key or is_proxied(story):
         return None
     if is_undo(story.call_id):
         has_own_key = story.idempotency_key == f"{story.call_id}@{story.incarnation}"

@@ -1,4 +1,8 @@
-"""The arguments and the answer of a call as JSON values, without the notes that a fence or the proxy has added."""
+"""Decodes a call's stored arguments and result (its "bodies") for display.
+
+A `Fence` and the MCP proxy each store metadata alongside the user's values, which is stripped here. For example,
+`{"seat": 12, "@types": ...}` is shown as `{"seat": 12}`.
+"""
 
 import base64
 import json
@@ -8,11 +12,10 @@ from epochfence.call_view import CallView
 
 _OF_A_FENCE = frozenset({"@types", "@unlogged", "@object", "@asked"})
 _OF_THE_PROXY = frozenset({"arguments", "by", "request"})
-"""The proxy stores a client's arguments among notes of its own."""
 
 
 def value_of(body: bytes | None) -> Any:
-    """A body as a JSON value: its JSON, or else its text, or else `{"base64": …}`."""
+    """Decode a body as JSON, falling back to text and then to `{"base64": …}`."""
     if body is None:
         return None
     try:
@@ -21,26 +24,24 @@ def value_of(body: bytes | None) -> Any:
         return {"base64": base64.b64encode(body).decode()}
     try:
         value = json.loads(text)
-        json.dumps(value, ensure_ascii=False, allow_nan=False).encode()  # refuses NaN and half of a surrogate pair
+        json.dumps(value, ensure_ascii=False, allow_nan=False).encode()  # rejects NaN and lone surrogates
     except (ValueError, RecursionError):
         return text
     return value
 
 
 def as_text(value: Any, indent: int | None = None) -> str:
-    """A value of `value_of` for an operator."""
     if isinstance(value, str):
         return value
     return json.dumps(value, ensure_ascii=False, indent=indent)
 
 
 def arguments_of(story: CallView) -> Any:
-    """The arguments as a JSON value, without the notes of a fence or the proxy."""
     return arguments_in(story.arguments)
 
 
 def arguments_in(body: bytes | None) -> Any:
-    """The arguments in the body of a ToolCall, as `arguments_of` gives them."""
+    """Decode a ToolCall's arguments and strip fence or proxy metadata."""
     value = value_of(body)
     if _is_of_the_proxy(value):
         return value["arguments"]
@@ -50,7 +51,7 @@ def arguments_in(body: bytes | None) -> Any:
 
 
 def is_proxied(story: CallView) -> bool:
-    """Whether the MCP proxy has made the call. Only the arguments show it."""
+    """Return whether the MCP proxy made the call, which only the format of its arguments reveals."""
     return _is_of_the_proxy(value_of(story.arguments))
 
 
@@ -59,7 +60,7 @@ def _is_of_the_proxy(arguments: Any) -> bool:
 
 
 def answer_of(story: CallView) -> Any:
-    """The answer as a JSON value. A fence stores the value of a function as `{"returned": …}`."""
+    """Decode the result, unwrapping a fence's `{"returned": …}` or an MCP tool result."""
     value = value_of(story.answer)
     if not isinstance(value, dict):
         return value

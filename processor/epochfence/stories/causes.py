@@ -1,7 +1,7 @@
-"""Short keys for the causes of escalations. The console groups calls by them, and `resolve --cause` selects by them.
+"""Keys that group escalated calls by cause, for the console and `resolve --cause`.
 
-A key has no id, number or message in it, so an outage has a few keys however many calls it hits. A *narrow key* adds a
-digest of the cause's wording: `undo-failed-RuntimeError.5d41c0` tells two messages of one error class apart.
+A key contains no ids or messages, so an outage produces only a few keys however many calls it affects. A narrow key,
+such as `undo-failed-RuntimeError.5d41c0`, appends a digest of the message to separate errors of the same class.
 """
 
 import re
@@ -11,7 +11,7 @@ from epochfence.call_view import CallView
 from epochfence.stories.sentences import reason_of
 
 _ERROR_CLASS = re.compile(r"([A-Z][A-Za-z]{0,50}[a-z]|[A-Za-z_]\w{0,50}(?:Error|Exception))(?:$|[:, ])", re.ASCII)
-"""The start of an undo's error. A compensator may put any text there, so an id must not pass for a class."""
+"""Matches an exception name at the start of an undo's error. Strict, because the text could start with an id."""
 _QUOTED = re.compile(r"""(?<!\w)(['"`]).*?\1(?!\w)""")
 _VARIABLE_WORD = re.compile(r"\S*[\d#@/_=]\S*|\b[A-Fa-f]{6,}\b")
 """A number, id, address or path."""
@@ -19,7 +19,7 @@ _DIGEST_CHARACTERS = 6
 
 
 def cause_key(story: CallView) -> str:
-    """Why an escalated call needs an operator, as one word for a shell, such as `undo-failed-RuntimeError`."""
+    """Return a shell-safe key for why the call was escalated, such as `undo-failed-RuntimeError`."""
     if story.is_only_flagged:
         return "undo-by-hand"
     if not story.has_undo:
@@ -37,7 +37,7 @@ def cause_key(story: CallView) -> str:
 
 
 def cause_text(story: CallView) -> str:
-    """The cause in words. If the undo fails, that is the cause, however the call came to be given up."""
+    """Describe the cause. A failing undo takes precedence over the reason why the call was aborted."""
     if not story.has_undo or not story.undo_error or story.is_reported:
         return reason_of(story)
     if story.refusal is not None:
@@ -46,12 +46,12 @@ def cause_text(story: CallView) -> str:
 
 
 def without_ids(text: str) -> str:
-    """The wording of a text: it has `#` for whatever seems to vary from call to call."""
+    """Replace quoted strings, numbers, ids and paths with `#`."""
     return _VARIABLE_WORD.sub("#", _QUOTED.sub("#", text))
 
 
 def narrow_cause_key(story: CallView) -> str:
-    """The key that only calls with the same `cause_key` and the same wording of their `cause_text` share."""
+    """Return `cause_key` plus a digest of the description with its ids masked."""
     digest = sha256(without_ids(cause_text(story)).encode(errors="replace")).hexdigest()
     return f"{cause_key(story)}.{digest[:_DIGEST_CHARACTERS]}"
 

@@ -1,11 +1,11 @@
-"""Says who has closed a call, for an operator who came second."""
+"""Explains who closed a call, for an operator who tries to resolve one that is already closed."""
 
 from epochfence.protocol.conventions.closings import Closer, closing_of
 from epochfence.protocol.decisions import Decision
 
 
 def describe_closing(ok: Decision) -> str:
-    """An accepted OK in a few words, such as `kept by operator ann: the customer has it`."""
+    """Describe the decision that closed a call, such as `kept by operator ann: the customer has it`."""
     closing = closing_of(ok)
     if closing.by is Closer.UNDO:
         return "undone by its undo"

@@ -1,4 +1,7 @@
-"""The commands that an operator can type for a call. A sender's text in them is safe to paste into a shell."""
+"""Builds the CLI commands that alerts and reports suggest for an escalated call.
+
+Call ids and tool names are untrusted, so they are quoted to make each command safe to paste into a shell.
+"""
 
 import shlex
 from typing import NamedTuple
@@ -7,14 +10,14 @@ from epochfence.call_view import CallView, State
 
 
 class Advice(NamedTuple):
-    """A command for an operator, and the case in which it is right."""
+    """A command line, and a description of when to use it."""
 
     when: str
     command: str
 
 
 def next_steps(story: CallView) -> list[Advice]:
-    """The commands among which an operator chooses. Empty if the call needs no operator."""
+    """Return the operator's options, or an empty list unless the call is escalated."""
     if story.state is not State.NEEDS_A_PERSON:
         return []
     call_id = story.undo_call_id or story.call_id
@@ -30,30 +33,29 @@ def next_steps(story: CallView) -> list[Advice]:
 
 
 def first_command(story: CallView) -> str | None:
-    """The first of the `next_steps`, or None."""
     return next((step.command for step in next_steps(story)), None)
 
 
 def cause_command(tool: str, cause_key: str, log_options: str) -> str:
-    """The dry run for the escalated calls of one tool and cause."""
+    """Return a dry-run `resolve` command for the escalated calls with this tool and cause."""
     return f"epochfence resolve {tool_option(tool)} --cause {shell_word(cause_key)} {log_options}".rstrip()
 
 
 def command(verb: str, word: str, *options: str) -> str:
-    """A command line with a sender's text as one word, which is safe to paste into a shell."""
+    """Build a command line. `argument` is quoted, and follows `--` if it looks like an option."""
     rest = [*options, "--", shell_word(word)] if word.startswith("-") else [shell_word(word), *options]
     return " ".join(filter(None, ("epochfence", verb, *rest)))
 
 
 def tool_option(tool: str) -> str:
-    """The option that chooses a tool. The name may begin with a hyphen."""
+    """Format `--tool`, using `=` if the name starts with a hyphen."""
     if tool.startswith("-"):
         return shell_word(f"--tool={tool}")
     return f"--tool {shell_word(tool)}"
 
 
 def shell_word(text: str) -> str:
-    """Quote a word for a shell, so that an operator can copy it. Control characters are escaped as bash reads them."""
+    """Quote a shell argument, using bash's `$'...'` escapes for control characters."""
     if text.isprintable():
         return shlex.quote(text)
     return f"$'{''.join(map(_escape, text))}'"

@@ -1,4 +1,8 @@
-"""The checks and the report of a probe. `epochfence.testing.probe` and `epochfence mcp probe` share them."""
+"""Result types shared by `epochfence.testing.probe` and `epochfence mcp probe`.
+
+A probe runs a user's tool and its undo against a backend and checks their contract: for example, that undoing twice is
+harmless. It collects `ProbeResults` and returns them as a `ProbeReport`.
+"""
 
 import textwrap
 from dataclasses import dataclass, field
@@ -30,7 +34,7 @@ class ProbeCheck(StrEnum):
 
 @dataclass(frozen=True)
 class ProbeFinding:
-    """A failed check: the `steps` that were played, the `expected` and `observed` state, and the usual `fix`."""
+    """A failed check: the `steps` that ran, the `expected` and `observed` state, and the usual `fix`."""
 
     check: ProbeCheck
     problem: str
@@ -70,7 +74,7 @@ class ProbeResults:
         return [finding.check for finding in self.findings]
 
     def add_pass(self, check: ProbeCheck) -> None:
-        """Record that a check has passed, unless it has failed in another sequence."""
+        """Record a pass, unless the check already failed in another scenario."""
         if check not in (*self.passed, *self.failed):
             self.passed.append(check)
 
@@ -82,7 +86,7 @@ class ProbeResults:
             self.findings.append(finding)
 
     def add_skip(self, check: ProbeCheck, reason: str) -> None:
-        """Record why a check has no result, unless it has one."""
+        """Record why a check was skipped, unless it already has a result."""
         if check not in (*self.passed, *self.failed):
             self.skipped.setdefault(check, reason)
 
@@ -118,15 +122,15 @@ class ProbeResults:
 
 
 class ProbeReport(str):
-    """The result of a probe. Write `assert report.ok, report`: it is a `str`, because pytest cuts other messages short.
+    """The result of a probe. Write `assert report.ok, report`: it is a `str` so that pytest does not truncate it.
 
-    - `ok`: the effect was seen, no check has failed, and the report is not `incomplete`.
-    - `incomplete`: why checks of the undo could not run, and what to pass. Otherwise empty.
-    - `passed`, `failed`: names of checks. `findings` explains each failed one, and `skipped` each that was not run.
-    - `notes`: observations that fail no check.
-    - `network`: the number of network faults that were played, and what they cannot reach.
-    - `lags_s`: for `observe`, `lookup` and `undo`, the seconds after a write until that function found it.
-    - `calls`, `undos`: how often the tool and its undo have really run. `left_behind`: what remains of that.
+    - `ok`: the effect was observed, no check failed, and the report is not `incomplete`.
+    - `incomplete`: why some undo checks could not run and which arguments would enable them, or empty.
+    - `passed`, `failed`: check names. `findings` explains the failures, and `skipped` the checks that did not run.
+    - `notes`: observations that do not fail a check.
+    - `network`: how many network faults were injected, and what they could not cover.
+    - `lags_s`: the seconds until a write became visible to `observe`, `lookup` and `undo`.
+    - `calls`, `undos`: how often the tool and its undo really ran. `left_behind`: what remains in the backend.
     """
 
     def __init__(self, results: ProbeResults) -> None:

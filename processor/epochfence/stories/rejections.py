@@ -1,7 +1,7 @@
-"""Says which rejections mean a misconfigured sender, and what fixes each.
+"""Identifies rejected events that indicate a misconfigured sender, and suggests a fix for each.
 
-Other rejections, such as STALE_EPOCH and DUPLICATE, are the normal work of the fence. The processor's log, its metrics,
-`doctor`, `watch` and the audit all use this one table.
+Other rejections, such as STALE_EPOCH and DUPLICATE, are part of normal fencing. The processor's logging and metrics,
+`doctor`, `watch` and the audit all share this table.
 """
 
 from typing import Final, NamedTuple
@@ -13,9 +13,9 @@ from epochfence.protocol.vocabulary import EventType, Reason
 from epochfence.text.printable import printable
 
 EXTRA_PARTITION: Final = "EXTRA_PARTITION"
-"""Stands for a reason if a record is in a partition beyond the pinned count, and so has no decision."""
+"""A pseudo-reason for records beyond the log's fixed partition count, which never get a decision."""
 MAX_KINDS: Final = 100
-"""Senders choose their names. Beyond this many kinds, a count leaves the name out."""
+"""Caps cardinality, since sender names are arbitrary. Further kinds are counted without the sender."""
 _NAME_CHARACTERS: Final = 100
 
 _FIXES: Final[dict[str, str]] = {
@@ -49,43 +49,43 @@ SENDER_FAULTS: Final = tuple(reason for reason in Reason if reason in _FIXES)
 
 
 def is_sender_fault(decision: Decision) -> bool:
-    """Whether a correctly configured sender would not have got this decision."""
+    """Return whether the decision rejects an event that a correctly configured sender would not have sent."""
     reason = decision.reason
     if reason not in _FIXES:
         return False
-    if reason is Reason.UNKNOWN_CALL:  # questions and repeated compensations may meet a forgotten call
+    # State queries and resent compensations may legitimately refer to an expired call.
+    if reason is Reason.UNKNOWN_CALL:
         return decision.event is EventType.RESULT
     if reason is Reason.WRONG_INCARNATION:
         return not decision.is_question
     if reason is Reason.MALFORMED and decision.rules_version < FIRST_RULES:
-        return not decision.call_id.startswith(PREFIX)  # a client finds out that these rules have no ledgers
+        # Older rules versions reject ledger requests, which is how a client detects that they are unsupported.
+        return not decision.call_id.startswith(PREFIX)
     return True
 
 
 class RejectionKind(NamedTuple):
-    """Rejections that have one cause. `sender` is the name that the event gives, or empty if that is not known."""
+    """The key by which rejections are grouped. `sender` is the event's `source`, or empty if unknown."""
 
     reason: str
     topic: str
     sender: str
 
     def fix(self, partition_count: int) -> str:
-        """What to change."""
         return _FIXES[self.reason].format(count=partition_count)
 
     def without_sender(self) -> "RejectionKind":
-        """The kind that counts these rejections beyond MAX_KINDS."""
         return self._replace(sender="")
 
 
 def rejection_kind(reason: str, topic: str, event: Event | None) -> RejectionKind:
-    """The kind of a rejected event. `event` is None if it cannot be read."""
+    """Build the grouping key for a rejection. `event` is None if it could not be decoded."""
     sender = "" if event is None else printable(event.source[:_NAME_CHARACTERS])
     return RejectionKind(str(reason), topic, sender)
 
 
 def count_rejections(counts: dict[RejectionKind, int], kind: RejectionKind, more: int = 1) -> None:
-    """Add to counts that stay bounded."""
+    """Increment a count, dropping the sender from new keys once MAX_KINDS is reached."""
     if kind not in counts and len(counts) >= MAX_KINDS:
         kind = kind.without_sender()
     counts[kind] = counts.get(kind, 0) + more

@@ -1,7 +1,12 @@
-"""The sentences about a call for an operator. A text claims no more than the log knows.
+"""Renders a call's state (`CallView`) as English for operators, claiming only what the log proves.
 
-A story has up to four parts: what the tool did, what the undo did, what is known of the effect, and which other calls
-wait for this one.
+A summary covers the tool, the undo, the effect and any related calls. For example: "book for order 4711 timed out after
+5 s and has not answered. The undo has failed 3 times. An effect may stand." The `_describe_*` helpers build these
+parts, and the `_summarize_*` helpers build short phrases for grouping calls. They return "" if they do not apply.
+
+In `CallView`, "given up" means aborted and "answer" means the tool's result. A fence "finishes" a call whose outcome is
+unknown by obtaining its result instead of undoing it. A "kept" call was aborted, but its effect stays. A block is a
+transaction or rollback, which only groups other calls.
 """
 
 import re
@@ -19,7 +24,7 @@ from epochfence.stories.commands import shell_word as shell_word
 from epochfence.text.printable import printable
 
 _NAMES_A_THING = re.compile(r"(.*_)?(id|order|invoice|booking|ticket|issue|path)|.*[a-z]Id")
-"""The names of arguments that say which thing a call is about."""
+"""Matches the names of arguments that identify a business object, such as `order_id`."""
 _NAME_CHARACTERS = 200
 _SUBJECT_CHARACTERS = 60
 _LONG_NUMBERS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")
@@ -51,7 +56,6 @@ _GIVEN_UP = {
 
 
 def duration(ms: int) -> str:
-    """A length of time, rounded for a sentence."""
     for unit, unit_ms, from_ms in (
         ("days", 86_400_000, 172_800_000),
         ("h", 3_600_000, 7_200_000),
@@ -65,23 +69,23 @@ def duration(ms: int) -> str:
 
 
 def function_name(tool: str) -> str:
-    """The name of a tool without the name of its agent."""
+    """Strip the agent prefix: `shop/book` becomes `book`."""
     return tool.rpartition("/")[2] or tool
 
 
 def is_named(tool: str, name: str) -> bool:
-    """Whether an operator means this tool by this name. The name of its agent or server may be left out."""
+    """Return whether `name` refers to the tool, with or without its agent or server prefix."""
     return tool == name or tool.endswith(f"/{name}")
 
 
 def describe_orphan(outcome: Outcome | None) -> str:
-    """What a rejected result reports. A tool that has raised or was stopped may have had no effect."""
+    """Describe the effect of a rejected result. Unless the tool succeeded, the effect is uncertain."""
     effect = "an effect" if outcome is Outcome.SUCCESS else "a possible effect"
     return f"{effect} that no commit covers"
 
 
 def headline_of(story: CallView) -> str:
-    """The state in a few words. For a kept or finished call, it also names the fence or the operator."""
+    """Return the state in a few words, including who kept or finished the call."""
     if story.kept_by is not None:
         return _KEPT[story.kept_by]
     if story.state is State.DONE and story.is_finished:
@@ -92,7 +96,7 @@ def headline_of(story: CallView) -> str:
 
 
 def story_of(story: CallView) -> str:
-    """The whole story. It names the thing that the call is about, which may be an argument."""
+    """Return the full summary, which may include an argument that identifies the call's subject."""
     arguments = arguments_of(story)
     if block_of(story.call_id, story.tool) == TRANSACTION and isinstance(arguments, dict) and "name" in arguments:
         return f"{_name(story)} {printable(str(arguments['name'])[:_NAME_CHARACTERS])} {_events(story)}"
@@ -102,12 +106,12 @@ def story_of(story: CallView) -> str:
 
 
 def cause_of(story: CallView) -> str:
-    """The story without any argument."""
+    """Return the summary without any arguments."""
     return f"{_name(story)} {_events(story)}"
 
 
 def notice_of(story: CallView) -> str:
-    """One line for an alert. It names no argument."""
+    """Return a one-line alert with suggested commands and no arguments."""
     where = ""
     if story.conversation is not None:
         where = f" in conversation {printable(story.conversation)}"
@@ -116,10 +120,7 @@ def notice_of(story: CallView) -> str:
 
 
 def reason_of(story: CallView) -> str:
-    """Why the call is not simply done, in a few words that calls with the same trouble share.
-
-    Long numbers and ids in an error become `#`.
-    """
+    """Return a short phrase for what went wrong. Long numbers and ids become `#`, so that similar calls match."""
     if story.state is State.RUNNING:
         return ""
     if story.is_success:
@@ -134,7 +135,6 @@ def reason_of(story: CallView) -> str:
 
 
 def _how_finished(story: CallView) -> str:
-    """How a fence got the answer of a call in doubt, for a group of calls. Empty if the call was never in doubt."""
     if story.finished_by is None:
         return ""
     verb = "finished" if story.state is State.DONE else "kept"
@@ -148,7 +148,6 @@ def _source_of_answer(story: CallView) -> str:
 
 
 def _why_given_up(story: CallView) -> str:
-    """Why the call was given up, in a few words for a group of calls."""
     if story.given_up_by == "request" or is_undo(story.call_id) or block_of(story.call_id, story.tool) == ROLLBACK:
         return _GIVEN_UP["request"]
     if story.given_up_by == "error":
@@ -161,7 +160,6 @@ def _why_given_up(story: CallView) -> str:
 
 
 def _trouble_with_undo(story: CallView) -> str:
-    """The trouble with the undo, in a few words for a group of calls. Empty if there is none."""
     if not story.has_undo and story.state is not State.UNDONE:
         return "the tool has no undo"
     if story.refusal and story.state.is_open:
@@ -182,7 +180,7 @@ def _trouble_with_undo(story: CallView) -> str:
 
 
 def subject_of(story: CallView) -> str:
-    """The thing that the call is about, such as `order 4711`: a user's label, or else an argument that is an id."""
+    """Return what the call is about, such as `order 4711`, from a user label or else an id-like argument."""
     pairs: list[tuple[str, object]] = [pair for pair in story.labels.items() if pair[0] not in OWN_LABELS]
     if not pairs and isinstance(arguments := arguments_of(story), dict):
         pairs = [pair for pair in arguments.items() if _NAMES_A_THING.fullmatch(pair[0])]
@@ -192,24 +190,23 @@ def subject_of(story: CallView) -> str:
 
 
 def labels_of(story: CallView) -> str:
-    """The user's labels and the trace id, as one text."""
+    """Format the user's labels and the trace id as `name=value` pairs."""
     return " ".join(f"{name}={value}" for name, value in story.labels.items() if name not in OWN_LABELS - {TRACE_ID})
 
 
 def _name(story: CallView) -> str:
-    """The subject of the first sentence: the name of the tool."""
     return printable(function_name(story.tool)[:_NAME_CHARACTERS]) or "The call"
 
 
 def _events(story: CallView) -> str:
-    """The four parts of the story, beginning with the verb of its first sentence."""
+    """Return everything in the summary after its grammatical subject."""
     return " ".join(
         filter(None, (_about_tool(story), _about_undo(story), _about_effect(story), _about_other_calls(story)))
     )
 
 
 def _with_full_stop(text: str, detail: str | None = None) -> str:
-    """A text and its optional detail, with one mark at the end."""
+    """Append the optional detail, and a period unless the text already ends a sentence."""
     whole = f"{text}: {detail}" if detail else text
     if whole.endswith((".", "!", "?", "…")):
         return whole
@@ -217,7 +214,7 @@ def _with_full_stop(text: str, detail: str | None = None) -> str:
 
 
 def _after(story: CallView, at_ms: int | None) -> str:
-    """The time from the opening of the call to `at_ms`, such as ` after 1.5 s`. Empty if a time is not known."""
+    """Format the time from the call's opening to `at_ms`, such as ` after 1.5 s`, if both are known."""
     if at_ms is None or story.opened_at_ms is None:
         return ""
     return f" after {duration(at_ms - story.opened_at_ms)}"
@@ -247,14 +244,12 @@ def _about_tool(story: CallView) -> str:
 
 
 def _in_doubt(story: CallView) -> str:
-    """How a call that the fence has kept came into doubt."""
     if story.given_up_by == "error":
         return f"ended with an error{_after(story, story.given_up_at_ms)}"
     return _given_up(story)
 
 
 def _given_up(story: CallView) -> str:
-    """How and when the call was given up, as the verb of a sentence."""
     after = _after(story, story.given_up_at_ms)
     if story.given_up_by == "timeout":
         return f"timed out{after}"
@@ -266,7 +261,7 @@ def _given_up(story: CallView) -> str:
 
 
 def _late_answer(story: CallView) -> str:
-    """The end of a sentence that says what the tool did after its call was given up."""
+    """Return a clause on what the tool did after the abort, such as ` and succeeded 2 s later`."""
     if story.answered_at_ms is None:
         if story.opened_at_ms is None or not story.has_tool:
             return ""
@@ -278,7 +273,7 @@ def _late_answer(story: CallView) -> str:
 
 
 def _about_undo(story: CallView) -> str:
-    """A sentence about an undo that fails, is missing or came too early. Empty if there is nothing to say."""
+    """Describe an undo that failed, is missing, or ran before the effect landed."""
     if story.kept_by is Closer.FENCE or story.is_under_way:
         return ""
     if not story.has_undo:
@@ -302,12 +297,11 @@ def _about_undo(story: CallView) -> str:
 
 
 def _about_effect(story: CallView) -> str:
-    """A sentence about the effect. A fence or an operator knows more than the answers do, so they come first."""
+    """Describe the effect, preferring a fence's or operator's resolution over what the results imply."""
     return _kept_or_finished_by_fence(story) or _closed_by_person(story) or _effect_by_the_answers(story)
 
 
 def _kept_or_finished_by_fence(story: CallView) -> str:
-    """The sentence about a call that a fence finishes or has finished. Empty for other calls."""
     if story.is_under_way:
         return "The fence waits for its outcome."
     if story.finished_by is None or not story.is_success:
@@ -318,7 +312,6 @@ def _kept_or_finished_by_fence(story: CallView) -> str:
 
 
 def _closed_by_person(story: CallView) -> str:
-    """The sentence about a call that an operator has kept or undone. Empty for other calls."""
     person = printable(story.resolved_by or "A person")
     if person.startswith("operator "):
         person = f"O{person[1:]}"
@@ -332,7 +325,7 @@ def _closed_by_person(story: CallView) -> str:
 
 
 def _effect_by_the_answers(story: CallView) -> str:
-    """The sentence about the effect, as far as the answers of the tool and of the undo tell."""
+    """Describe what the results of the tool and its undo imply about the effect."""
     if story.state is not State.DONE and block_of(story.call_id, story.tool) is not None:
         return _OF_BLOCK.get(story.state, "")
     if story.tool_outcome is Outcome.FAILURE and story.state not in (State.FAILED, State.RUNNING):
@@ -353,21 +346,20 @@ def _effect_by_the_answers(story: CallView) -> str:
     has_succeeded = story.tool_outcome is Outcome.SUCCESS or is_undo(story.call_id)
     if not has_succeeded or story.is_reported:
         return "An effect may stand."
-    # An undo may have done its work before it failed, or without an answer.
+    # An undo may have done its work before it failed, or without reporting a result.
     if story.has_undo:
         return "The effect stands, as far as the log knows."
     return "The effect stands."
 
 
 def _silence(story: CallView) -> str:
-    """Why the log does not know whether the tool had an effect."""
     if story.tool_outcome is Outcome.UNKNOWN:
         return "the tool never said whether it had an effect"
     return "the tool never answered"
 
 
 def _about_other_calls(story: CallView) -> str:
-    """A sentence about the outer call, or about earlier calls that wait for this one. Mostly empty."""
+    """Mention a parent that is being undone or is escalated, or earlier calls that wait for this undo."""
     if story.is_success and story.outer_state is not None:
         return _OF_OUTER[story.outer_state]
     is_stuck = story.state.is_open and story.undo_failures and story.refusal is None and story.has_undo
@@ -377,7 +369,7 @@ def _about_other_calls(story: CallView) -> str:
 
 
 def counted(states: Mapping[State, int]) -> str:
-    """Calls by state, as `5 calls: 4 done, 1 needs an operator`."""
+    """Format counts such as `5 calls: 4 done, 1 needs a person`."""
     total = sum(states.values())
     calls = "1 call" if total == 1 else f"{total:,} calls"
     parts = [f"{states[state]:,} {_plural(state, states[state])}" for state in State if states.get(state)]

@@ -1,4 +1,8 @@
-"""The story of a call: its `CallView`, with the texts for an operator."""
+"""`Story`, the operator-facing summary of one tool call.
+
+It extends `CallView`, the state derived from the call's decisions, with text and JSON renderings. Arguments and results
+("bodies") may be sensitive, so `str()` and the default JSON omit them.
+"""
 
 from hashlib import sha256
 from typing import Any
@@ -11,7 +15,7 @@ from epochfence.stories.commands import first_command
 
 
 class Story(CallView):
-    """One call in plain words. `str()` gives one line for an alert, which names no argument."""
+    """A readable summary of one call. `str()` returns a one-line alert that contains no arguments."""
 
     __slots__ = ()
     KEEPS_BODIES = True
@@ -23,17 +27,17 @@ class Story(CallView):
 
     @property
     def sentence(self) -> str:
-        """The whole story in a few short sentences. It may name one argument, such as the number of an order."""
+        """The full summary in a few sentences. It may include one argument, such as an order number."""
         return sentences.story_of(self)
 
     @property
     def cause(self) -> str:
-        """Why the call is in its state. It names no argument."""
+        """Why the call is in its state, without any arguments."""
         return sentences.cause_of(self)
 
     @property
     def command(self) -> str | None:
-        """The first command for an operator, or None if the call needs no operator."""
+        """The first suggested CLI command, or None unless the call is escalated."""
         return first_command(self)
 
     @property
@@ -43,11 +47,11 @@ class Story(CallView):
 
     @property
     def dedup_key(self) -> str:
-        """32 hex digits that all alerts of this call and their all-clear share, from any replica and from `watch`."""
+        """A 32-digit hex key shared by this call's firing and resolved alerts, across replicas and `watch`."""
         return sha256(f"{self.tool}\0{self.undo_call_id or self.call_id}".encode()).hexdigest()[:32]
 
     def to_json(self, *, bodies: bool = False) -> dict[str, Any]:
-        """The story as a flat object. Only with `bodies` does it have arguments, answer, sentence and keys."""
+        """Return a flat dict. `bodies` adds the arguments, result, sentence, idempotency key and UUID."""
         return as_json(self, bodies=bodies)
 
     def __str__(self) -> str:
@@ -55,7 +59,7 @@ class Story(CallView):
 
 
 def as_json(story: CallView, *, bodies: bool) -> dict[str, Any]:
-    """The story as a flat object. docs/reference/audit-formats.md lists the fields."""
+    """Return the summary as a flat dict. docs/reference/audit-formats.md lists the fields."""
     flat = {
         "call_id": story.call_id,
         "incarnation": story.incarnation,

@@ -1,4 +1,9 @@
-"""A client's connection to a log in a file: a socket to the processor, and the file itself for earlier records."""
+"""A client's connection to a log stored in a SQLite file.
+
+A separate process, the processor, writes the file and is started on demand. The client sends it events over a Unix
+socket. The processor acknowledges or rejects each one by request id, and pushes every committed decision. Older records
+are read directly from the file.
+"""
 
 import asyncio
 import json
@@ -43,20 +48,22 @@ _CLOSE_S = 10.0
 """Time to wait for acknowledgements when the connection closes."""
 _ANSWER_S = 10.0
 _REFUSAL_HOLDS_S = 10.0
-"""A service that is not ready gets no calls, so no later event may come to show that the disk has room again."""
+"""A write failure expires, because an unready service gets no traffic whose success could clear it."""
 _TRIES = 5
 _AT_ONCE = 128
-"""This many events are sent before the event loop goes on, so that the processor can already decide them. A smaller
-batch costs more CPU time and syncs of the disk. It raises a bare planner's peak rate, but not that of fenced calls."""
+"""Flush after this many events, so that the processor can start on them before the loop iteration ends.
+
+Smaller batches cost more CPU and fsyncs. They raise peak throughput for a bare planner, but not for fenced calls.
+"""
 _LIVE_MOST = 5_000
 _LIVE_MOST_BYTES = 8 << 20
-"""If a reader has more decisions waiting, it reads them from the file instead."""
+"""A reader whose backlog exceeds either limit falls back to reading the file."""
 
 _sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
 
 
 def _hang_up_in_child() -> None:
-    """Close the inherited sockets in a forked process. Otherwise the processor would stay after the parent's end."""
+    """Close sockets in a forked child, where they would keep the processor alive after the parent exits."""
     for connection in list(_sockets):
         connection.close()
 
@@ -65,14 +72,12 @@ os.register_at_fork(after_in_child=_hang_up_in_child)
 
 
 class _Unacknowledged(NamedTuple):
-    """An event without an acknowledgement, and the future for which its `append` waits."""
-
     sent: SentEvent
     place: "asyncio.Future[Appended]"
 
 
 class _ProcessorSocket(asyncio.Protocol):
-    """One socket to a processor, until it is closed."""
+    """Splits the byte stream from the processor into messages."""
 
     def __init__(self, receive: Callable[[messages.Message], None]) -> None:
         self._receive = receive
@@ -80,7 +85,6 @@ class _ProcessorSocket(asyncio.Protocol):
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def data_received(self, data: bytes) -> None:
-        """Pass on each message that these bytes complete."""
         for message in self._messages.of(data):
             self._receive(message)
 
@@ -90,11 +94,11 @@ class _ProcessorSocket(asyncio.Protocol):
 
 
 _LiveDecision = tuple[CommittedRecord, CommittedDecision | None]
-"""A record from the socket, and its decision if a watch has needed it. So each record is decoded only once."""
+"""A record from the socket, with its decision if it was already decoded for a watch."""
 
 
 class _LiveDecisions:
-    """Decisions from the socket that a reader has not taken yet."""
+    """A bounded buffer of decisions from the socket, for one `read` iterator."""
 
     def __init__(self) -> None:
         self._untaken: list[_LiveDecision] = []
@@ -102,10 +106,10 @@ class _LiveDecisions:
         self._changed: asyncio.Future[None] | None = None
         """Set while the reader waits."""
         self.has_dropped = False
-        """Whether decisions were dropped because there were too many."""
+        """Whether decisions were dropped, after an overflow or a reconnect."""
 
     def offer(self, record: CommittedRecord, decoded: CommittedDecision | None) -> None:
-        """Add a committed decision."""
+        """Buffer a decision, or drop the whole buffer if it is full."""
         self._bytes += len(record.value or b"")
         if len(self._untaken) >= _LIVE_MOST or self._bytes > _LIVE_MOST_BYTES:
             self.drop_all()
@@ -114,19 +118,19 @@ class _LiveDecisions:
             self.wake()
 
     def drop_all(self) -> None:
-        """Drop the waiting decisions. The reader must read them from the file."""
+        """Discard the buffer, which makes the reader fall back to the file."""
         self.begin_again()
         self.has_dropped = True
         self.wake()
 
     def begin_again(self) -> None:
-        """Forget that decisions were dropped, before the file is read."""
+        """Resume buffering. Call this before reading the file, so that no decision falls between the two."""
         self._untaken = []
         self._bytes = 0
         self.has_dropped = False
 
     async def take(self) -> list[_LiveDecision]:
-        """Wait for decisions and take all of them."""
+        """Wait for decisions, then remove and return all of them."""
         if not self._untaken and not self.has_dropped:
             self._changed = asyncio.get_running_loop().create_future()
             await self._changed
@@ -136,13 +140,12 @@ class _LiveDecisions:
         return untaken
 
     def wake(self) -> None:
-        """End the reader's wait."""
         if self._changed is not None and not self._changed.done():
             self._changed.set_result(None)
 
 
 class AnotherLogError(LogError):
-    """The file was removed while it was in use, and now another log is in its place."""
+    """The log file was replaced while in use."""
 
 
 class FileConnection(LogConnection):
@@ -155,7 +158,7 @@ class FileConnection(LogConnection):
     """
 
     forgets_by_default = False
-    """Without a `retention_ms`, this log remembers each call until it is archived."""
+    """Unless `retention_ms` is set, calls do not expire until they are archived."""
 
     def __init__(self, settings: Settings, path: Path) -> None:
         super().__init__(settings.topic_prefix)
@@ -169,14 +172,14 @@ class FileConnection(LogConnection):
         self._unacknowledged: dict[int, _Unacknowledged] = {}
         self._number = 0
         self._pings: dict[int, asyncio.Future[bool]] = {}
-        """The number of each ping -> whether the processor has answered it before its socket was lost."""
+        """Request id -> future that resolves to True on a response, or False if the socket is lost."""
         self._can_ping = False
         self._positions: dict[int, int] = {}
         """Partition -> next offset of `decisions`."""
         self._input_ends: dict[tuple[str, int], int] = {}
-        """(input topic, partition) -> end offset when this connection began."""
+        """(input topic, partition) -> end offset at the last connect."""
         self._held: list[DecisionRecord] | None = None
-        """Decisions from the socket while the file is read. None at other times."""
+        """Live decisions that arrive while `_catch_up` reads the file. None at other times."""
         self._outgoing: list[bytes] = []
         self._recent = RecentRecords(lambda record: decision_of(self._facts.decisions_topic, record, self._decoder))
         self._short_searches = Searches(self._read_file)
@@ -187,7 +190,7 @@ class FileConnection(LogConnection):
         self._reconnecting: asyncio.Task[None] | None = None
         self._closing = False
         self._refusal: tuple[str, float] | None = None
-        """Why and when the processor could not store an event, unless it has stored one since."""
+        """The reason and monotonic time of the processor's last failed write. Cleared by a successful one."""
         self._failure: AnotherLogError | None = None
 
     # ---- the socket -------------------------------------------------------------------------------------------------
@@ -200,7 +203,7 @@ class FileConnection(LogConnection):
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, at: Any) -> None:
-        """Wait up to 10 s for events without an acknowledgement."""
+        """Wait up to 10 s for pending acknowledgements, then disconnect."""
         if not self.home.is_this_process:
             return
         self._closing = True
@@ -222,12 +225,10 @@ class FileConnection(LogConnection):
         await asyncio.gather(self._reconnecting, return_exceptions=True)
 
     def _hang_up(self) -> None:
-        """Close the socket to the processor, if there is one."""
         if self._transport is not None:
             self._transport.close()
 
     async def _reconnect_when_lost(self) -> None:
-        """Connect to a processor again each time the socket is lost."""
         pauses = pauses_s()
         while True:
             assert self._socket is not None
@@ -252,7 +253,6 @@ class FileConnection(LogConnection):
                 await asyncio.sleep(next(pauses))
 
     def _fail_appends(self, error: EpochfenceError) -> None:
-        """Let each `append` that waits for its acknowledgement raise this error."""
         unacknowledged = self._unacknowledged
         self._unacknowledged = {}
         for waiting in unacknowledged.values():
@@ -275,7 +275,7 @@ class FileConnection(LogConnection):
             raise
 
     async def _open_socket(self) -> dict[str, Any]:
-        """Connect to a processor, and return its greeting. If it ends before it sends one, connect to the next."""
+        """Connect to the processor and return its handshake. Retry if it exits before sending one."""
         loop = self.home.loop
         for _ in range(_TRIES):
             self._held = []
@@ -294,10 +294,9 @@ class FileConnection(LogConnection):
         raise ClusterError(f"the processor of {self._path} keeps exiting: see the log beside the file")
 
     async def _catch_up(self, decisions_topic_id: str) -> None:
-        """Read from the file the decisions that were made while there was no socket, and send lost events again.
+        """Read the decisions missed while disconnected, and resend events that were not written.
 
-        New decisions are held back until this is done. `decisions_topic_id` is the topic's id in the processor's log.
-        Raises AnotherLogError.
+        Live decisions are deferred meanwhile. `decisions_topic_id` comes from the handshake. Raises AnotherLogError.
         """
         unacknowledged = [waiting.sent for waiting in self._unacknowledged.values()]
         read = partial(file_reading.read_state, self._positions, self._watches.wants, unacknowledged)
@@ -315,7 +314,7 @@ class FileConnection(LogConnection):
         self._held = None
         for record in held:
             self._receive(record)
-        # 2. Acknowledge each waiting event that the file has, and send the others again.
+        # 2. Acknowledge the pending events found in the file, and resend the others.
         for number, waiting in sorted(self._unacknowledged.items()):
             offset = state.offsets_of_sent.get(number)
             if offset is None:
@@ -324,7 +323,7 @@ class FileConnection(LogConnection):
                 self._receive(Taken(number, waiting.sent.partition, offset))
 
     def _refuse_another_log(self, state: file_reading.FileState, decisions_topic_id: str) -> None:
-        """Raise AnotherLogError unless the file, the processor and this connection's past are of the same log."""
+        """Raise AnotherLogError unless the file matches both the processor's log and what was read before."""
         ids = {state.facts.decisions_topic_id, decisions_topic_id}
         if self._positions:  # it was connected before
             ids.add(self._facts.decisions_topic_id)
@@ -337,7 +336,7 @@ class FileConnection(LogConnection):
             )
 
     def _send(self, message: EventToAppend) -> None:
-        """Send an event with others of this loop iteration, up to `_AT_ONCE`. One transaction decides them."""
+        """Queue an event until the end of this loop iteration, so that the batch shares one transaction."""
         if not self._outgoing:
             self.home.loop.call_soon(self._send_all)
         self._outgoing.append(messages.said(message))
@@ -352,7 +351,7 @@ class FileConnection(LogConnection):
             self._transport.write(b"".join(outgoing))
 
     def _receive(self, message: messages.Message) -> None:
-        """Handle a message of the processor: a decision, an acknowledgement, a refusal, or its greeting."""
+        """Handle a decision, acknowledgement, rejection or handshake from the processor."""
         if isinstance(message, DecisionRecord):
             if self._held is not None:
                 self._held.append(message)
@@ -371,7 +370,7 @@ class FileConnection(LogConnection):
             self._greeting.set_result(json.loads(message))
 
     def _acknowledge(self, taken: Taken) -> None:
-        """Let the `append` or the ping with this number return."""
+        """Resolve the pending append or ping with this request id."""
         ping = self._pings.pop(taken.number, None)
         if ping is not None and not ping.done():
             ping.set_result(True)
@@ -383,7 +382,6 @@ class FileConnection(LogConnection):
                 waiting.place.set_result(Appended(waiting.sent.topic, taken.partition, taken.offset))
 
     def _end_pings(self) -> None:
-        """The socket is lost, so no ping is answered."""
         self._can_ping = False
         for ping in self._pings.values():
             if not ping.done():
@@ -391,7 +389,7 @@ class FileConnection(LogConnection):
         self._pings.clear()
 
     def _deliver(self, decided: DecisionRecord) -> None:
-        """Give a committed decision to the recent records, to each reader, and to the watches of its call."""
+        """Pass a committed decision to the cache, to every reader, and to the watches on its call."""
         record = CommittedRecord(*decided)
         self._recent.follow(record)
         committed = None
@@ -411,9 +409,9 @@ class FileConnection(LogConnection):
     # ---- appending --------------------------------------------------------------------------------------------------
 
     async def append(self, event: Event) -> Appended:
-        """Send an event to the processor, and return its place when the file has it.
+        """Send an event to the processor, and return its position once it is written.
 
-        Raises ClusterError if the log cannot be written. Then the event may be in the log or not.
+        Raises ClusterError if the write fails, in which case the event may still be in the log.
         """
         self._refuse_closed()
         stop_if_abandoned()
@@ -432,7 +430,7 @@ class FileConnection(LogConnection):
         return await place
 
     def require_progress(self) -> None:
-        """Raise ClusterError if the processor has just failed to store an event, as on a full disk."""
+        """Raise ClusterError if the processor recently failed to store an event, for example on a full disk."""
         if self._refusal is not None:
             why, at_s = self._refusal
             if time.monotonic() - at_s < _REFUSAL_HOLDS_S:
@@ -441,10 +439,10 @@ class FileConnection(LogConnection):
     # ---- reading ----------------------------------------------------------------------------------------------------
 
     async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """Yield the decisions from the offsets in `start` on, in batches and without end.
+        """Stream batches of decisions indefinitely from the offsets in `start`.
 
-        The reader catches up from the file, and then takes the decisions from the socket. If it is too slow for the
-        socket, or the socket is lost, it goes back to the file.
+        The reader catches up from the file, then switches to the socket. It returns to the file if it falls behind or
+        the socket is lost.
         """
         positions = {number: start.get(number, 0) for number in range(self.partition_count)}
         ends: dict[int, int] = {}
@@ -471,12 +469,12 @@ class FileConnection(LogConnection):
             self._readers.discard(live)
 
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
-        """A first batch that ends near the end of the log, with only the decisions about unfinished calls."""
+        """Fast-forward to near the end of the log, returning only the decisions about unfinished calls."""
         records, next_offsets = await self._read_file(partial(file_reading.read_unfinished_from, start))
         return Batch(await map_items(self._decode, records), next_offsets, caught_up=False)
 
     async def committed_ends(self) -> Mapping[int, int]:
-        """The end of each partition. A ping tells it much sooner than the file, which must be opened first."""
+        """Fetch each partition's end offset, with a ping if possible, which is much faster than opening the file."""
         self._refuse_closed()
         if self._can_ping and self._transport is not None and not self._transport.is_closing():
             self._number += 1
@@ -488,7 +486,7 @@ class FileConnection(LogConnection):
         return await self._read_file(lambda log: {number: log.end("decisions", number) for number in numbers})
 
     async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
-        """For each partition the offset of the first decision at this time or later."""
+        """Fetch each partition's offset of the first decision at or after `timestamp_ms`."""
         numbers = range(self.partition_count)
         return await self._read_file(
             lambda log: {number: log.since("decisions", number, timestamp_ms) for number in numbers}
@@ -504,10 +502,7 @@ class FileConnection(LogConnection):
     async def _advance(
         self, records: list[DecisionRecord], positions: dict[int, int], ends: Mapping[int, int]
     ) -> Batch:
-        """Move `positions` past these records, and return them as a batch.
-
-        `ends` are the ends when the reading began.
-        """
+        """Move `positions` past records read from the file, and return them as a batch."""
         moved = {record.partition: record.offset + 1 for record in records}
         positions |= moved
         caught_up = all(positions[number] >= end for number, end in ends.items())
@@ -532,7 +527,6 @@ class FileConnection(LogConnection):
         return await in_thread(_with_open_file, self._path, self.prefix, read_from)
 
     async def _find_decision(self, partition: int, seq: int) -> CommittedDecision:
-        """Read the decision with this `seq` from the file. Raises LogError if there is none."""
         row = await self._find_row(partition, "decisions", seq - 1)  # a file has no gaps in its offsets
         if row is not None:
             committed = self._decode(DecisionRecord(partition, *row))
@@ -541,7 +535,6 @@ class FileConnection(LogConnection):
         raise LogError(f"{self._facts.decisions_topic}[{partition}] has no decision with seq {seq}")
 
     async def _find_tool_call(self, partition: int, offset: int) -> ToolCall:
-        """Read the ToolCall at this offset from the file. Raises LogError if there is none."""
         row = await self._find_row(partition, "tool-calls", offset)
         if row is not None:
             _, _, key, value = row
@@ -551,7 +544,7 @@ class FileConnection(LogConnection):
         raise LogError(f"{self.prefix}tool-calls[{partition}]@{offset} is no ToolCall")
 
     async def _find_row(self, partition: int, topic: str, offset: int) -> Row | None:
-        """The record at an offset of a topic, which is named without its prefix. None if there is none."""
+        """Read the record at `offset`, if any. `topic` excludes the prefix."""
 
         def read(log: LogFile) -> list[Row]:
             return list(log.rows(topic, partition, offset, offset + 1))
@@ -574,14 +567,14 @@ class FileConnection(LogConnection):
         return await self._read_file(partial(file_reading.read_newest_checkpoint, self._decoder))
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """Read the epoch table, and return the calls that are `wanted`."""
+        """Read the calls that match the predicate `wanted` from the epoch table."""
         return await self._read_file(
             lambda log: list(filter(wanted, file_reading.read_call_records(self._decoder, log)))
         )
 
 
 def encoded(event: Event, prefix: str) -> tuple[bytes, bytes]:
-    """The key and value of an event. Raises EncodeError, and TooLargeError if a broker would not take the event."""
+    """Return an event's key and value. Raises EncodeError, or TooLargeError above Kafka's message size limit."""
     key = key_of(event.call_id)
     value = encode_event(event)
     size = len(key) + len(value)
@@ -592,7 +585,7 @@ def encoded(event: Event, prefix: str) -> tuple[bytes, bytes]:
 
 
 def _with_open_file(path: Path, prefix: str, read_from: Callable[[LogFile], Returned]) -> Returned:
-    """Open the log's file, run a function on it, and close it. SQLite's errors become errors that name the file."""
+    """Run `query` on the log file, adding the path to any SQLite error."""
     # The file is opened each time, because a SQLite connection must not be used after a fork.
     with LogFile(path, prefix=prefix) as log, errors_named(path):
         return read_from(log)

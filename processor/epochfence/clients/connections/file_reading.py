@@ -1,6 +1,8 @@
-"""The functions by which a client reads a log's file directly.
+"""Blocking queries on a log's SQLite file, which `FileConnection` runs in a thread.
 
-Each function blocks, so the connection calls it in a thread.
+Live decisions arrive over the processor's socket. These functions read everything else: history, what was missed during
+a reconnect, and the epoch table, which stores the latest state of each call. `positions` always maps a partition to the
+next offset to read in `decisions`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -18,11 +20,11 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 _BATCH = 2_000
 _READ_IN_FULL = 1_000
-"""The newest decisions of a partition are never skipped. They show the calls whose late answers may still come."""
+"""This many of a partition's newest decisions are never skipped, as their calls may still get late results."""
 
 
 class SentEvent(NamedTuple):
-    """An event that was sent to a processor. If it is in the log, its offset is `start` or later."""
+    """An event sent to the processor. If it was written, its offset is at least `min_offset`."""
 
     message: EventToAppend
     topic: str
@@ -31,7 +33,7 @@ class SentEvent(NamedTuple):
 
 
 class FileState(NamedTuple):
-    """The state of the file when a connection begins, or begins again."""
+    """What a connection reads from the file when it connects or reconnects."""
 
     facts: TopicFacts
     positions: dict[int, int]
@@ -40,7 +42,7 @@ class FileState(NamedTuple):
     missed: list[DecisionRecord]
     """Decisions about watched calls since the last positions."""
     offsets_of_sent: dict[int, int]
-    """The number of an unacknowledged event -> its offset, if it is in the log."""
+    """The offsets of events that were written but never acknowledged."""
 
 
 def read_state(
@@ -49,7 +51,7 @@ def read_state(
     unacknowledged: Iterable[SentEvent],
     log: LogFile,
 ) -> FileState:
-    """Read what has happened since a connection lost its processor. It had the decisions up to `positions`."""
+    """Read what a disconnected client has missed since `positions`."""
     numbers = range(log.facts.partition_count)
     ends = {number: log.end("decisions", number) for number in numbers}
     missed = []
@@ -68,10 +70,11 @@ def read_state(
 def read_decisions_from(
     positions: Mapping[int, int], log: LogFile, *, is_new: bool
 ) -> tuple[list[DecisionRecord], dict[int, int]]:
-    """Some decisions from these positions on, and the end offset of each partition. Raises LogError if one is missing.
+    """Return the next batch of decisions and each partition's end offset. Raises LogError on a gap.
 
-    A new reader gets the kept decisions in place of archived ones, and so knows every call in the table. Any other
-    reader may remember a dispatch whose answer is archived, and must not go on.
+    Only a first read may start in an archived range. It gets the decisions that archiving left in the file, which cover
+    every call in the epoch table. A reader that is already running must fail instead: it may consider a tool or undo
+    pending although its result is in the archive.
     """
     records: list[DecisionRecord] = []
     ends = {number: log.end("decisions", number) for number in positions}
@@ -86,13 +89,13 @@ def read_decisions_from(
             start = begin
         records += _without_gap(log, number, start, min(ends[number], start + _BATCH))
     if records:
-        # A client must not act on a decision that a loss of power could undo, and no processor may be running.
+        # Clients must act only on durable decisions, and there may be no processor running to sync the file.
         log.sync()
     return records, ends
 
 
 def _without_gap(log: LogFile, number: int, start: int, end: int) -> list[DecisionRecord]:
-    """The decisions of a partition from offset `start` to before `end`. Raises LogError if one is missing."""
+    """Read the decisions at offsets [start, end). Raises LogError on a gap."""
     records: list[DecisionRecord] = []
     expected = start
     for row in log.rows("decisions", number, start, end, whole=True):
@@ -110,10 +113,10 @@ def _without_gap(log: LogFile, number: int, start: int, end: int) -> list[Decisi
 
 
 def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[list[DecisionRecord], dict[int, int]]:
-    """The decisions about unfinished calls from these positions on, and the offsets up to which they were searched.
+    """Return the decisions about unfinished calls, and the offsets at which normal reading should resume.
 
-    The table is read after the end of the decisions. So a call that it shows as finished has no open dispatch, unless
-    a later decision releases one.
+    The end offset is read before the epoch table. So if the table shows a call as finished, any pending work for it can
+    only come from a decision after that offset.
     """
     records: list[DecisionRecord] = []
     next_offsets = {}
@@ -131,7 +134,8 @@ def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[li
             )
         next_offsets[number] = until
     if records:
-        log.sync()  # a client must not act on a decision that a loss of power could undo
+        # Clients must act only on durable decisions.
+        log.sync()
     return records, next_offsets
 
 
@@ -141,7 +145,10 @@ def read_decisions_before(
     decode: Callable[[DecisionRecord], CommittedDecision],
     log: LogFile,
 ) -> list[CommittedDecision]:
-    """The decisions about the same incarnation of a call as `later`, from its first up to one that is `enough`."""
+    """Read the call's decisions before `anchor`, oldest first, until `should_stop` is true for one.
+
+    Earlier calls that used the same call_id have a different incarnation and are ignored.
+    """
     newest_first: list[CommittedDecision] = []
     for row in log.of_key("decisions", later.partition, later.decision.call_id.encode(), later.offset):
         committed = decode(DecisionRecord(later.partition, *row))
@@ -158,7 +165,7 @@ def read_decisions_before(
 
 
 def read_records_near(later: CommittedDecision, back: int, log: LogFile) -> list[CommittedRecord]:
-    """The records with the call_id of `later` among the `back` decisions before it, up to NEARBY_BYTES."""
+    """Read the records with `anchor`'s call_id among the `lookback` records before it, up to NEARBY_BYTES."""
     number = later.partition
     key = later.decision.call_id.encode()
     start = max(later.offset - back, log.begin("decisions", number))
@@ -167,7 +174,7 @@ def read_records_near(later: CommittedDecision, back: int, log: LogFile) -> list
 
 
 def read_newest_checkpoint(decoder: OutputDecoder, log: LogFile) -> Checkpoint | None:
-    """The newest of the partitions' checkpoints in the epoch table, or None if nothing is decided yet."""
+    """Read the newest checkpoint of any partition, or None if there are no decisions yet."""
     checkpoints = []
     for number in range(log.facts.partition_count):
         checkpoints += [decoder.checkpoint(row[1]) for row in log.in_table(number, '"key" = ?', CHECKPOINT_KEY)]
@@ -175,7 +182,7 @@ def read_newest_checkpoint(decoder: OutputDecoder, log: LogFile) -> Checkpoint |
 
 
 def read_call_records(decoder: OutputDecoder, log: LogFile) -> Iterator[CallRecord]:
-    """The calls in the epoch table. Its checkpoints and ledgers are left out."""
+    """Yield the calls in the epoch table, skipping its checkpoint and ledger rows."""
     for number in range(log.facts.partition_count):
         for _, _, key, value in log.table_rows(number):
             if key != CHECKPOINT_KEY and not is_ledger_row(key):

@@ -1,8 +1,8 @@
-"""Searches in the file of a log, one group after another.
+"""A queue that runs `FileConnection`'s queries on the SQLite file, one batch at a time.
 
-A search unpacks records in Python, and its thread cannot be cancelled. With a thread for each, a busy program would
-fall behind, ask more, and never recover. Readers that always overlap would also keep SQLite from emptying its
-write-ahead log.
+A query unpacks records in Python, and its thread cannot be cancelled. With one thread per query, an overloaded client
+would fall behind, issue more queries and never recover. Continuously overlapping readers would also keep SQLite from
+truncating its write-ahead log.
 """
 
 import asyncio
@@ -20,8 +20,6 @@ _AT_ONCE = 64
 
 
 class _Search(NamedTuple):
-    """A waiting search. `place` is its partition, topic and offset, and `answer` gets the result of `ask`."""
-
     place: tuple[int, str, int]
     ask: Callable[[LogFile], Any]
     answer: "asyncio.Future[Any]"
@@ -36,9 +34,10 @@ class Searches:
         self._working: asyncio.Task[None] | None = None
 
     async def find(self, place: tuple[int, str, int], ask: Callable[[LogFile], Found]) -> Found:
-        """The result of `ask`. If this is cancelled before its turn, it does not run.
+        """Queue `query` and return its result. If cancelled while queued, it never runs.
 
-        `place` has a partition, a topic and an offset. A group runs in their order, so that it unpacks each pack once.
+        `position` is (partition, topic, offset). Batches are sorted by it, so that each stored block of records is
+        unpacked only once.
         """
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[Found] = loop.create_future()
@@ -48,7 +47,6 @@ class Searches:
         return await answer
 
     async def _work(self) -> None:
-        """Run the waiting searches in groups until none is left, and give each caller its result or its error."""
         while self._waiting:
             group = [self._waiting.popleft() for _ in range(min(_AT_ONCE, len(self._waiting)))]
             group = sorted((search for search in group if not search.answer.done()), key=attrgetter("place"))
@@ -68,7 +66,7 @@ class Searches:
 
 
 def _run_all(group: list[_Search], log: LogFile) -> list[Any]:
-    """Run a group of searches on the open file. Returns the result or the error of each, or None if it is cancelled."""
+    """Return each query's result or exception, or None if it was cancelled."""
     results: list[Any] = []
     for search in group:
         try:

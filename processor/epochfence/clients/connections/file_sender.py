@@ -1,4 +1,8 @@
-"""Sends events into a log in a file, as `epochfence.clients.sender.Sender` does into a cluster."""
+"""A blocking, callback-based event producer for a file log.
+
+It has the same methods as the Kafka sender in `clients/sender.py`. As with a Kafka producer, the callbacks run in the
+caller's thread, during `send`, `poll` and `flush`.
+"""
 
 import asyncio
 import queue
@@ -20,9 +24,9 @@ _NumberedAppend = tuple[int, "Future[Appended]"]
 
 
 class FileSender:
-    """Sends events with the methods of `Sender`. The log decides them in their order of arrival, so none waits here.
+    """Wraps a `FileConnection` that runs in a daemon thread. Raises the same errors as `connect`.
 
-    The connection runs in its own thread, which ends with the process. Raises the errors of `connect`.
+    A file log processes events in arrival order, so none has to be held back to preserve ordering.
     """
 
     def __init__(
@@ -43,8 +47,9 @@ class FileSender:
         asyncio.run_coroutine_threadsafe(self._connection.__aenter__(), self._loop).result()
 
     def send(self, number: int, event: Event) -> None:
-        """Send an event. `acknowledged` or `failed` gets its `number`. This waits while 5,000 events are in flight."""
-        encoded(event, self._connection.prefix)  # raises the caller's mistakes before the event is counted
+        """Send an event, blocking while 5,000 are in flight. `request_id` is passed back to the callback."""
+        # Validate first, so that an invalid event raises here and is never counted as in flight.
+        encoded(event, self._connection.prefix)
         while self.in_flight >= _MOST_IN_FLIGHT:
             self.poll(_FULL_POLL_S)
         self.in_flight += 1
@@ -53,19 +58,19 @@ class FileSender:
         self.poll(0)
 
     def poll(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for an acknowledgement, and report all that have come."""
+        """Wait up to `timeout_s` for an append to complete, then run the callbacks of all completed appends."""
         until_s = time.monotonic() + timeout_s
         while self.in_flight:
             try:
                 number, answered = self._answers.get(timeout=max(0.0, until_s - time.monotonic()) or 1e-6)
             except queue.Empty:
                 return
-            until_s = 0.0  # then take only the answers that are here
+            # Drain the rest without waiting.
+            until_s = 0.0
             self.in_flight -= 1
             self._report(number, answered)
 
     def _report(self, number: int, answered: "Future[Appended]") -> None:
-        """Call `acknowledged` or `failed` for the event with this number, whose append has ended."""
         error = answered.exception()
         if error is None:
             self._acknowledged(Acknowledged(number, *answered.result()))

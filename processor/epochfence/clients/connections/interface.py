@@ -1,7 +1,11 @@
-"""The interface between a client and the log: append an event, watch the decisions of a call, and read all decisions.
+"""The interface between a client and the log.
 
-`KafkaConnection` and `FileConnection` implement it. `epochfence.testing` has one in memory. Clients work the same on
-all of them, and a test checks this. The searches that a connection may offer besides are in `log_reader.py`.
+A client appends events to the input topics. The processor writes one decision per event to the `decisions` topic, and
+numbers the decisions of each partition with `seq`. The client can watch those of one call or stream all of them. A
+call's incarnation is the offset of the ToolCall that opened it.
+
+`KafkaConnection`, `FileConnection` and an in-memory class in `epochfence.testing` implement `Connection`, and users may
+add their own. The optional history queries are in `log_reader.py`.
 """
 
 import asyncio
@@ -30,17 +34,14 @@ Value = TypeVar("Value")
 
 
 class ConnectionClosedError(EpochfenceError):
-    """The connection was closed while it was in use. Trying again does not help, so this is not a ClusterError."""
+    """The connection was closed while in use. Unlike a ClusterError, this is not retriable."""
 
     def __init__(self) -> None:
         super().__init__("the connection is closed")
 
 
 class Acknowledged(NamedTuple):
-    """An event that is in the log. `number` is the one that was given to a sender's `send`.
-
-    If a ToolCall opens a call, its offset is the call's incarnation.
-    """
+    """The position of a written event, with the id that the caller passed to the sender's `send`."""
 
     number: int
     topic: str
@@ -49,7 +50,7 @@ class Acknowledged(NamedTuple):
 
 
 class Appended(NamedTuple):
-    """The place of an event in the log. If a ToolCall opens a call, its offset is the call's incarnation."""
+    """The position of an event in the log. If a ToolCall opens a call, its offset is the call's incarnation."""
 
     topic: str
     partition: int
@@ -57,7 +58,7 @@ class Appended(NamedTuple):
 
 
 class Watch(AbstractContextManager["Watch"], Protocol):
-    """The committed decisions of one call since the watch began. Use it as a context manager."""
+    """A subscription to the committed decisions of one call. Use it as a context manager."""
 
     async def next(self) -> CommittedDecision:
         """Wait for the next decision about the call.
@@ -75,14 +76,10 @@ class Home:
 
     @property
     def is_this_process(self) -> bool:
-        """False in a forked process.
-
-        The connection's threads do not exist there, so waiting for them would never end.
-        """
+        """False in a forked child, where waiting for the connection's threads would hang."""
         return os.getpid() == self._pid
 
     def require_this_process(self) -> None:
-        """Raise MisplacedError in a forked child."""
         if not self.is_this_process:
             raise MisplacedError(
                 f"this connection belongs to process {self._pid}, and a forked process cannot use it: open a "
@@ -90,12 +87,11 @@ class Home:
             )
 
     def require_this_loop(self) -> None:
-        """Raise MisplacedError in another event loop."""
         if asyncio.get_running_loop() is not self.loop:
             raise MisplacedError("a gateway or compensator must run in the event loop that opened its connection")
 
     async def do(self, work: Coroutine[Any, Any, Value]) -> Value:
-        """Await `work` in the connection's event loop. The caller may be in any event loop of the process.
+        """Run a coroutine on the connection's event loop, from any event loop in the process.
 
         Raises ConnectionClosedError if the connection's loop has stopped.
         """
@@ -110,24 +106,25 @@ class Home:
         except asyncio.CancelledError:
             if task is None or task.cancelling():
                 raise
-            raise ConnectionClosedError from None  # its loop has ended
+            # This task was not cancelled, so the cancellation came from the owner loop shutting down.
+            raise ConnectionClosedError from None
 
 
 def home_of(connection: object) -> Home | None:
-    """The home of a connection, or None for a connection of the user's own class without one."""
+    """Return the connection's owner loop. A user-defined connection may have none."""
     home = getattr(connection, "home", None)  # `isinstance` with a Protocol takes 50 µs
     return home if isinstance(home, Home) else None
 
 
 class Connection(Protocol):
-    """A client's connection to the topics with one prefix.
+    """A client's connection to the set of topics that share a name prefix.
 
-    It belongs to one event loop. A planner may be used in others.
+    It is bound to one event loop, although a planner that uses it may be called from other loops.
     """
 
     @property
     def prefix(self) -> str:
-        """The first part of the name of every topic."""
+        """The prefix of all topic names."""
 
     @property
     def partition_count(self) -> int:
@@ -135,64 +132,57 @@ class Connection(Protocol):
 
     @property
     def decisions_topic_id(self) -> str:
-        """The id of the topic `decisions`.
-
-        It changes if the topic is created again, and older positions are then invalid.
-        """
+        """The id of the `decisions` topic. Recreating the topic changes it and invalidates saved offsets."""
 
     @property
     def written(self) -> Mapping[tuple[str, int], int]:
         """(input topic, partition) -> offset of the last acknowledged event that was written over this connection."""
 
     def now_ms(self) -> int:
-        """The wall clock, in ms since 1970. Use it only for the times in events."""
+        """Return the Unix time in ms. Use it only for event timestamps."""
 
     async def append(self, event: Event) -> Appended:
-        """Write an event. Returns when all required replicas have acknowledged it.
+        """Write an event, and wait until all required replicas have acknowledged it.
 
-        Raises UsageError if the event cannot be written. Raises ClusterError if the cluster does not acknowledge it:
-        then it may be in the log or not. Every method raises ConnectionClosedError if the connection is closed.
+        Raises UsageError if the event is invalid, and ClusterError if no acknowledgement arrives, in which case the
+        event may still have been written. Every method raises ConnectionClosedError once the connection is closed.
         """
 
     def watch(self, call_id: str) -> Watch:
-        """Watch a call.
-
-        The watch sees all decisions that are committed after this returns, so append the event after it.
-        """
+        """Subscribe to a call's future decisions. Call this before `append`, so that none is missed."""
 
     def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """Read all committed decisions from these offsets on, without end.
+        """Stream committed decisions indefinitely from the offsets in `start`.
 
-        The default for a partition is its beginning.
-
-        New decisions are fetched only when the last ones were taken. A batch may be empty. Raises ClusterError if the
-        cluster refuses, and LogError if records are missing or cannot be read.
+        Partitions missing from `start` are read from the beginning. A batch may be empty, and the next is fetched only
+        after it is consumed. Raises ClusterError if the cluster rejects the read, and LogError if records are missing
+        or unreadable.
         """
 
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
-        """The decision with this `seq`. Earlier decisions are not read.
+        """Fetch one decision by `seq`, without scanning earlier ones.
 
-        Raises ClusterError if the cluster does not answer, and LogError if there is no such decision.
+        Raises ClusterError if the cluster does not respond, and LogError if there is no such decision.
         """
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
-        """The ToolCall at this offset. It has opened the call with this incarnation.
+        """Fetch the ToolCall at `offset`. Pass a call's incarnation to get the event that opened it.
 
-        Raises ClusterError if the cluster does not answer, and LogError if there is no such ToolCall.
+        Raises ClusterError if the cluster does not respond, and LogError if there is no such ToolCall.
         """
 
 
 async def check_rights(connection: Connection, role: "Role") -> None:
-    """Name missing ACLs at the start of a client. Some of them are first needed when a call goes wrong."""
+    """Report missing ACLs at client startup, because some are not exercised until a call fails."""
     check = getattr(connection, "check_rights", None)  # `isinstance` with a Protocol takes 50 µs
     if check is not None:
         await check(role)
 
 
 async def require_right_to_write(connection: Connection, kind: type[Event]) -> None:
-    """Raise AccessError if the connection may not write such events.
+    """Raise AccessError unless the connection may write this event type.
 
-    Call this before work whose answer is such an event.
+    Call this before starting work whose result must be written as such an event.
     """
     require = getattr(connection, "require_right_to_write", None)  # `isinstance` with a Protocol takes 50 µs
     if require is not None:
@@ -200,21 +190,21 @@ async def require_right_to_write(connection: Connection, kind: type[Event]) -> N
 
 
 class LogConnection(LogReader, ABC):
-    """The common part of KafkaConnection and FileConnection.
+    """Base class of KafkaConnection and FileConnection.
 
-    Each search looks among the recent records in memory first. Only then it asks the log, with a `_find` method of the
-    subclass, and keeps the result.
+    Queries check an in-memory cache of recent records first. On a miss they call one of the subclass's `_fetch_*`
+    methods and cache the result.
     """
 
     home: Home
     error_messages = True
-    """The setting of this name."""
+    """The value of `Settings.error_messages`."""
     log_options = ""
-    """The options by which a command finds this log, for a message to a user."""
+    """The CLI options that select this log, for commands suggested to the user."""
     _facts: TopicFacts
     _recent: RecentRecords
     _max_body_bytes: int
-    """The setting of this name. It counts until the log has a checkpoint, which has the processor's own."""
+    """The client's own setting, used until a checkpoint in the log provides the processor's."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -238,7 +228,7 @@ class LogConnection(LogReader, ABC):
         return self._written
 
     def now_ms(self) -> int:
-        """The wall clock, in ms since 1970."""
+        """Return the Unix time in ms."""
         return wall_clock_ms()
 
     def watch(self, call_id: str) -> CallWatch:
@@ -246,21 +236,21 @@ class LogConnection(LogReader, ABC):
         return self._watches.watch(call_id)
 
     def require_progress(self) -> None:
-        """Raise ClusterError if the newest events show that the processor does not decide. This does no I/O."""
+        """Raise ClusterError if recent appends show that the processor has stalled. Does no I/O."""
 
     @abstractmethod
     def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """Read all committed decisions from these offsets on, without end."""
+        """Stream committed decisions indefinitely from the offsets in `start`."""
 
     def read_about(self, start: Mapping[int, int], tool_prefix: str) -> AsyncIterator[Batch]:
-        """As `read`, but it may leave out decisions that are not about a tool with this prefix.
+        """Like `read`, but may omit decisions about tools whose names do not start with `tool_prefix`.
 
-        The last decision of each partition in a batch stays, because its checkpoint says which events are decided.
+        A batch always includes each partition's last decision, whose checkpoint shows which events were processed.
         """
         return self.read(start)
 
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
-        """The decision with this `seq`. Raises LogError if there is none."""
+        """Fetch one decision by `seq`. Raises LogError if there is none."""
         cache_key = "decision", partition, seq
         committed: CommittedDecision | None = self._recent.kept(cache_key)
         if committed is None:
@@ -271,7 +261,7 @@ class LogConnection(LogReader, ABC):
         return committed
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
-        """The ToolCall at this offset. Raises LogError if there is none."""
+        """Fetch the ToolCall at `offset`. Raises LogError if there is none."""
         cache_key = "call", partition, offset
         call: ToolCall | None = self._recent.kept(cache_key)
         if call is None:
@@ -282,7 +272,7 @@ class LogConnection(LogReader, ABC):
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """The decisions about the same call before `found`: from the opening, up to the first that is `enough`."""
+        """Fetch the call's decisions before `found`, oldest first, through the first one that satisfies `enough`."""
         before = await self._recall(found.partition, lambda: self._recent.before(found, enough))
         if before is None:
             before = await self._find_decisions_before(found, enough)
@@ -290,23 +280,24 @@ class LogConnection(LogReader, ABC):
         return before
 
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
-        """The decisions with the same call_id among about `back` decisions before `found`, unless memory has them."""
+        """Prefetch the call's decisions among roughly `back` records before `found`, unless they are cached."""
         if self._recent.has(found.partition, found.offset):
-            return []  # `decision` finds the entries in memory, up to the first one that is older
+            # Nothing to prefetch: `decision` will be served from the cache.
+            return []
         return await self._find_decisions_near(found, back)
 
     async def max_body_bytes(self) -> int:
-        """The processor's limit for arguments and payloads. It is this program's setting if nothing is decided yet."""
+        """Fetch the processor's size limit for arguments and payloads, or the local setting if the log is empty."""
         checkpoint = await self._find_checkpoint()
         return self._max_body_bytes if checkpoint is None else checkpoint.max_body_bytes
 
     async def retention_ms(self) -> int | None:
-        """The time for which the processor remembers a closed call, or None if nothing is decided yet."""
+        """Fetch how long the processor retains closed calls, or None if there are no decisions yet."""
         checkpoint = await self._find_checkpoint()
         return None if checkpoint is None else checkpoint.retention_ms
 
     async def _recall(self, partition: int, search_memory: Callable[[], Value | None]) -> Value | None:
-        """Search the recent records of a partition. A subclass may fetch more of them if they lack the answer."""
+        """Run `search` against the cache. On a miss, a subclass may load more of `partition` and retry."""
         return search_memory()
 
     @abstractmethod
@@ -321,17 +312,17 @@ class LogConnection(LogReader, ABC):
     async def _find_decisions_before(
         self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """Read from the log the decisions about the call of `later`, from its first up to one that is `enough`."""
+        """Read the call's decisions before `anchor`, oldest first, until `should_stop` is true for one."""
 
     @abstractmethod
     async def _find_decisions_near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]:
-        """Read from the log the decisions with the call_id of `later`, among about `back` decisions before it."""
+        """Read the decisions with `anchor`'s call_id among roughly `lookback` records before it."""
 
     @abstractmethod
     async def _find_checkpoint(self) -> Checkpoint | None:
-        """A checkpoint with the processor's present settings, or None if nothing is decided yet."""
+        """Read a checkpoint with the processor's current settings, or None if there are no decisions yet."""
 
 
-# ---- programs written for earlier releases may use these ------------------------------------------------------------
+# ---- backward-compatible aliases -------------------------------------------------------------------------------------
 
 KnowsArchive = KnowsRetention = ListsCalls = LooksBack = ReadsNearby = SkipsFinishedCalls = LogReader

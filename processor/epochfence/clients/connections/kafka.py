@@ -1,4 +1,11 @@
-"""A client's connection to a cluster. One producer and one reader serve thousands of calls."""
+"""A client's connection to a log stored in Kafka.
+
+All calls share one producer and one background consumer, the follower. It tails the `decisions` topic and serves the
+per-call watches, the cache of recent records, and the `read` iterators that have caught up (`kafka_feed.py`). Blocking
+queries for older records run in a dedicated lookup thread.
+
+Only sealed decisions are returned: those followed by the checkpoint that ends their transaction. The others are void.
+"""
 
 import asyncio
 import math
@@ -64,18 +71,17 @@ _FULL_PAUSE_S = 0.01
 _GIVE_UP_S = 60.0
 _DECIDED_WITHIN_S = 5.0
 _RIGHT_ASKED_EVERY_S = 2.0
-"""Time after which the ACLs are asked for again, before a tool starts. A refused write also reports a missing
-ACL."""
+"""How long the ACL check before a tool start is cached. A rejected write also reveals a missing ACL."""
 _READ_IN_FULL = 2_000
-"""So many offsets are read sooner than a snapshot is found."""
+"""Up to this lag, reading every record is faster than finding a snapshot."""
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 class KafkaConnection(LogConnection):
-    """A Connection to the topics on a cluster. `epochfence.clients.connect` opens and closes it.
+    """A Connection to a Kafka cluster. `epochfence.clients.connect` opens and closes it.
 
-    1. The reader is at the end of `decisions` before the first event is appended.
-    2. A call is watched before its event is appended. So the client cannot miss the decision about the event.
+    A client cannot miss the decision about its event: the follower's start offsets are fixed before the first append,
+    and a call is watched before its event is appended.
     """
 
     def __init__(self, settings: Settings, bootstrap: str) -> None:
@@ -110,24 +116,24 @@ class KafkaConnection(LogConnection):
         decoder = OutputDecoder(self._lookup)
         self._decoder = decoder
         self._sealed = SealedRecords(self._facts.decisions_topic, self._decoder)
-        # Nothing here may refer to `self`. After a cancelled `connect` the clients end with its last reference.
+        # Do not capture `self`: if `connect` is cancelled, only reference counting closes the Kafka clients.
         self._recent = RecentRecords(lambda record: decision_of(decisions, record, decoder))
         self._began = dict(self._positions)
-        """Partition -> offset of `decisions` at which this connection began to follow."""
+        """Partition -> offset of `decisions` at which the follower started."""
         self._feeds: set[Feed] = set()
         self._is_following = False
         self._looking_back: dict[int, asyncio.Task[None]] = {}
         self._unacknowledged: set[asyncio.Future[Appended]] = set()
         self._undecided_since_s: dict[int, float] = {}
-        """Partition -> when the first event was sent that no decision in that partition has followed."""
+        """Partition -> monotonic time of the first append since that partition's last decision."""
         self._poller = ThreadPool(1, "epochfence-producer")
-        # Lookups get their own thread. Many waiting lookups would otherwise fill the pool of the other threads.
+        # A dedicated thread keeps a backlog of lookups from exhausting the shared pool.
         self._lookups = ThreadPool(1, "epochfence-lookup")
         self._barriers = ThreadPool(1, "epochfence-barrier")
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
         self._failure: Exception | None = None
-        """Why nothing is acknowledged any more."""
+        """Set once polling the producer has failed permanently."""
 
     async def __aenter__(self) -> "KafkaConnection":
         self.home = Home()
@@ -159,19 +165,18 @@ class KafkaConnection(LogConnection):
 
     @staticmethod
     def _run_last_job(thread: ThreadPool, job: Callable[[], None]) -> "Future[None]":
-        """Give a thread its last job. The thread ends after it."""
         done = thread.submit(job)
         thread.shutdown(wait=False)
         return done
 
     def _end_lookups(self) -> None:
-        """Close the Kafka clients that the thread of the lookups uses. Call this in that thread."""
+        """Close the Kafka clients used by the lookup thread. Must run in that thread."""
         self._barriers.shutdown(wait=True)
         self._points.close()
         close_admin(self._admin)
 
     async def _in_lookup_thread(self, ask: Callable[..., Returned], *arguments: Any) -> Returned:
-        """Ask in the thread of the lookups. A close waits only for the lookup that has begun."""
+        """Run a blocking query. Queued queries fail on close, so closing waits only for the running one."""
 
         def unless_closed() -> Returned:
             self._refuse_closed()
@@ -181,16 +186,15 @@ class KafkaConnection(LogConnection):
         return await self._loop.run_in_executor(self._lookups, unless_closed)
 
     def _refuse_closed(self) -> None:
-        """Raise ConnectionClosedError once the connection has begun to close."""
         if self._closing:
             raise ConnectionClosedError
 
     # ---- appending ----------------------------------------------------------------------------------------------
 
     async def append(self, event: Event) -> Appended:
-        """Write an event, and return its place when all required replicas have it.
+        """Write an event, and return its position once all required replicas have it.
 
-        Raises ClusterError if the cluster does not acknowledge the event. Then it may be in the log or not.
+        Raises ClusterError if no acknowledgement arrives, in which case the event may still have been written.
         """
         stop_if_abandoned()
         if not self._inputs.is_writable(type(event)):
@@ -220,7 +224,7 @@ class KafkaConnection(LogConnection):
         return place
 
     def require_progress(self) -> None:
-        """Raise ClusterError if a partition has had no decision since an event was sent to it, seconds ago."""
+        """Raise ClusterError if a partition has produced no decision within 5 s of an append."""
         for number, since_s in self._undecided_since_s.items():
             if time.monotonic() - since_s > _DECIDED_WITHIN_S:
                 raise ClusterError(
@@ -228,33 +232,30 @@ class KafkaConnection(LogConnection):
                 )
 
     async def require_right_to_write(self, kind: type[Event]) -> None:
-        """Raise AccessError if this connection may not write such events. The cluster's answer holds for 2 s."""
+        """Raise AccessError unless this connection may write events of type `kind`. Success is cached for 2 s."""
         if not self._inputs.is_writable(kind, _RIGHT_ASKED_EVERY_S):
             await self._in_lookup_thread(self._require_right_to_write, kind)
 
     def _require_right_to_write(self, kind: type[Event]) -> None:
-        """Ask the cluster whether such events may be written. This blocks. Raises AccessError."""
-        if kind is ToolCall:  # a planner starts with its first call
+        # A planner's ACLs are checked on its first call instead of at startup.
+        if kind is ToolCall:
             self._check_rights("planner")
         self._inputs.require_right_to_write(kind)
 
     async def check_rights(self, role: Role) -> None:
-        """Log the ACLs on topics that the role lacks. Raises AccessError if an agent may not write its events."""
+        """Log the role's missing topic ACLs, once. Raises AccessError if the "agent" role is missing a WRITE ACL."""
         await self._in_lookup_thread(self._check_rights, role)
 
     def _check_rights(self, role: Role) -> None:
-        """Ask the cluster once for each role which ACLs it lacks, and warn.
-
-        Raises AccessError if an agent may not write.
-        """
         if role in self._checked_roles:
             return
         prefix = self._settings.topic_prefix
         missing = missing_rights(self._admin, role, prefix, (TOPIC,))
-        if role == "agent":  # it would run tools that it can neither give up nor undo
+        # Without write access, an agent would run tools that it can neither abort nor undo.
+        if role == "agent":
             refuse_without(role, [right for right in missing if right.operation == "WRITE"])
         self._checked_roles.add(role)
-        # A planner needs this right only to run a tool itself, and `Planner.run` asks for it.
+        # A planner needs this ACL only to run tools itself, and `Planner.run` checks it then.
         writing_results = Right(TOPIC, topic_name(prefix, "results"), "WRITE")
         self._warn_of(role, [right for right in missing if right != writing_results])
 
@@ -265,13 +266,13 @@ class KafkaConnection(LogConnection):
             log.warning("a right is missing, and work that needs it will fail", why=in_words(role, new))
 
     def _acknowledge(self, acknowledged: "asyncio.Future[Appended]", place: Appended) -> None:
-        """Note the place of an event that the cluster has, and let its `append` return."""
-        self._written[place.topic, place.partition] = place.offset  # a partition acknowledges in its order
+        # A partition's acknowledgements arrive in order, so this offset never decreases.
+        self._written[place.topic, place.partition] = place.offset
         if not acknowledged.done():  # its caller may have been cancelled
             acknowledged.set_result(place)
 
     def _produce(self, outgoing: Outgoing, delivered: Any) -> bool:
-        """Give the event to the producer. Returns False if the producer has no room."""
+        """Enqueue the event. Return False if the producer's queue is full."""
         self._refuse_closed()
         if self._failure is not None:
             raise self._failure
@@ -285,10 +286,10 @@ class KafkaConnection(LogConnection):
         return True
 
     async def _poll_producer(self) -> None:
-        """Take acknowledgements until the connection is closed.
+        """Poll for delivery reports until the connection closes.
 
-        Without this task every append would wait for ever. So after an error it goes on. If errors last for a minute,
-        all appends and watches get the error.
+        Appends would hang without this task, so it retries on errors. After a minute of continuous errors, it fails all
+        appends and watches.
         """
         pauses = pauses_s()
         failing_since_s = math.inf
@@ -307,17 +308,14 @@ class KafkaConnection(LogConnection):
                 await asyncio.sleep(next(pauses))
 
     def _give_up(self, error: Exception) -> None:
-        """Fail all watches and appends with this error, also later ones."""
+        """Fail all current and future watches and appends with this error."""
         self._failure = error
         self._watches.fail(error)
         for pending in list(self._unacknowledged):
             _fail(pending, error)
 
     def _poll_for_a_while(self) -> None:
-        """Take the producer's acknowledgements for a second.
-
-        It returns after that, because a program that ends without closing the connection waits for this thread.
-        """
+        """Poll for one second only, because a program that exits without closing the connection joins this thread."""
         end = time.monotonic() + _POLLING_S
         while not self._closing and time.monotonic() < end:
             self._producer.poll(_POLL_S)
@@ -325,10 +323,9 @@ class KafkaConnection(LogConnection):
     # ---- reading ------------------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
-        """Give the decisions of watched calls to their watches. Others are not decoded. The feeds get all.
+        """Run the follower, resuming from the same offsets after transient errors.
 
-        If the cluster refuses, read on from the same place, without a time limit. The callers have their own time
-        limits.
+        It retries indefinitely, because callers have their own timeouts.
         """
         pauses = pauses_s()
         try:
@@ -338,7 +335,7 @@ class KafkaConnection(LogConnection):
                     with self._feeding():
                         await self._follow_from(self._positions)
                 except (ClusterError, AccessError, RuntimeError, MemoryError) as error:
-                    # A RuntimeError: the machine has no thread for the reader.
+                    # RuntimeError means that the consumer's thread could not be started.
                     self.outage.note_failure("reading", f"decisions cannot be read at the moment: {error}")
                     if self._positions != reached:
                         pauses = pauses_s()
@@ -350,7 +347,7 @@ class KafkaConnection(LogConnection):
 
     @contextmanager
     def _feeding(self) -> Iterator[None]:
-        """After the block, each reader goes on with a consumer of its own, and so meets the follower's error."""
+        """When the follower stops, send readers back to their own consumers, where they see any error directly."""
         try:
             yield
         finally:
@@ -359,9 +356,9 @@ class KafkaConnection(LogConnection):
                 feed.break_off()
 
     async def _follow_from(self, positions: dict[int, int]) -> None:
-        """Read decisions until the connection is closed.
+        """Tail `decisions` until the connection closes, decoding only the records of watched calls.
 
-        `positions` moves along, so that a new reading can go on there.
+        `positions` is updated in place, so that a retry can resume from it.
         """
         config = reader_config(self._settings, self._bootstrap)
         topic = self._facts.decisions_topic
@@ -383,14 +380,11 @@ class KafkaConnection(LogConnection):
                     feed.offer(fetched)
 
     def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """Yield the decisions that count, in batches and without end.
-
-        A partition that `start` lacks is read from its beginning.
-        """
+        """Stream batches of sealed decisions indefinitely. Partitions not in `start` are read from the beginning."""
         return self.read_about(start, "")
 
     async def read_about(self, start: Mapping[int, int], tool_prefix: str) -> AsyncIterator[Batch]:
-        """As `read`, but it leaves out most decisions that are not about a tool with this prefix."""
+        """Like `read`, but omit most decisions about tools whose names do not start with `tool_prefix`."""
         self._refuse_closed()
         begin, end = await in_thread(self._read_bounds)
         positions = {number: start.get(number, offset) for number, offset in begin.items()}
@@ -399,7 +393,7 @@ class KafkaConnection(LogConnection):
         decoder = OutputDecoder(self._lookup)
         decode = partial(decision_of, topic, decoder=decoder)
         sealed_records = SealedRecords(topic, decoder, positions)
-        # If the first records are deleted, the position stays. Then the cluster reports that decisions are missing.
+        # A position in a deleted range is not moved forward, so that the fetch reports the missing decisions.
         read_from = {number: look_back_from(offset, begin[number]) for number, offset in positions.items()}
         async with aclosing(self._fetches(read_from, lambda: sealed_records.to_pause(positions))) as fetches:
             async for fetched in fetches:
@@ -410,7 +404,7 @@ class KafkaConnection(LogConnection):
                 yield _batch(decisions, sealed, caught_up=not behind)
 
     async def _fetches(self, start: dict[int, int], to_pause: Callable[[], set[int]]) -> AsyncGenerator[Fetched, None]:
-        """Fetch `decisions` from these offsets on, in the steps of kafka_feed.py."""
+        """Yield fetches from a private consumer while catching up, then from the follower (see `kafka_feed.py`)."""
         config = reader_config(self._settings, self._bootstrap)
         reached: dict[int, int] = {}
         feed = Feed()
@@ -434,11 +428,11 @@ class KafkaConnection(LogConnection):
             self._feeds.discard(feed)
 
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
-        """A first batch that ends at the newest snapshots, with only the decisions about unfinished calls."""
+        """Fast-forward to the newest snapshots, returning only the decisions about unfinished calls."""
         return await self.open_work(start, "")
 
     async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
-        """As `skip_finished`, but only for the tools whose names begin with the prefix."""
+        """Like `skip_finished`, but only for tools whose names start with `tool_prefix`."""
         decisions: list[CommittedDecision] = []
         next_offsets = {}
         for number in range(self.partition_count):
@@ -452,16 +446,16 @@ class KafkaConnection(LogConnection):
         return Batch(decisions, next_offsets, caught_up=False)
 
     async def committed_ends(self) -> Mapping[int, int]:
-        """For each partition the offset of the marker that has ended its last transaction.
+        """Fetch the offset of each partition's last transaction marker.
 
-        A reader passes the marker itself only with a later fetch, which may wait for `fetch.wait.max.ms`.
+        Waiting for the offset after it would need another fetch, which can block for `fetch.wait.max.ms`.
         """
         self._refuse_closed()
         stable = await self._loop.run_in_executor(self._barriers, self._read_last_stable_offsets)
         return {number: offset - 1 for number, offset in stable.items()}
 
     async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
-        """For each partition the offset of the first decision at this time or later."""
+        """Fetch each partition's offset of the first decision at or after `timestamp_ms`."""
         config = reader_config(self._settings, self._bootstrap)
         topic = self._facts.decisions_topic
         histories = {number: KafkaHistory(number, self._admin, config) for number in range(self.partition_count)}
@@ -471,7 +465,7 @@ class KafkaConnection(LogConnection):
         }
 
     async def archived_to(self) -> Mapping[int, int]:
-        """For each partition the first offset of `decisions`, if the log has an archive. Otherwise empty."""
+        """Fetch each partition's first offset in `decisions`, or an empty mapping if the log has no archive."""
         folder = await in_thread(noted_folder, self._admin, reader_config(self._settings, self._bootstrap), self._facts)
         if folder is None:
             return {}
@@ -484,10 +478,7 @@ class KafkaConnection(LogConnection):
         return SharedReading(config, self._facts.decisions_topic, positions_of, OutputDecoder(self._lookup))
 
     def _read_bounds(self) -> tuple[dict[int, int], dict[int, int]]:
-        """For each partition the first offset and the high watermark.
-
-        Transactions that are open below it may still commit.
-        """
+        """Return the first offsets and high watermarks. Open transactions below a watermark may still commit."""
         begin = {}
         end = {}
         for number in range(self.partition_count):
@@ -496,16 +487,16 @@ class KafkaConnection(LogConnection):
         return begin, end
 
     def _read_last_stable_offsets(self) -> dict[int, int]:
-        """For each partition of `decisions` the offset before which no transaction is open."""
         topic = self._facts.decisions_topic
         asked = {TopicPartition(topic, number): _LATEST for number in range(self.partition_count)}
         ends = list_offsets(f"ask for the offsets of {topic}", self._admin, asked, IsolationLevel.READ_COMMITTED)
         return {place.partition: offset for place, offset in ends.items()}
 
     async def _recall(self, partition: int, search_memory: Callable[[], Returned | None]) -> Returned | None:
-        """Search the recent records. The first miss in a partition fetches the decisions from before this connection.
+        """Search the cache, backfilling it on the first miss in a partition.
 
-        A new process asks about many calls of the process before it, and one read is cheaper than a search for each.
+        A restarted process queries many of its predecessor's calls, and one bulk read is cheaper than a search for
+        each.
         """
         self._refuse_closed()
         remembered = search_memory()
@@ -518,7 +509,7 @@ class KafkaConnection(LogConnection):
         return search_memory()
 
     async def _look_back(self, partition: int) -> None:
-        """Add the last few thousand decisions from before this connection began to the recent records."""
+        """Cache the last few thousand decisions written before this connection opened."""
         with suppress(EpochfenceError):  # the caller's own search reports it
             self._recent.precede(
                 await self._in_lookup_thread(self._points.last_before, partition, self._began[partition])
@@ -532,7 +523,7 @@ class KafkaConnection(LogConnection):
         return None
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
-        """The ToolCall at this offset. Raises LogError if there is none."""
+        """Fetch the ToolCall at `offset`. Raises LogError if there is none."""
         self._refuse_closed()
         return await super().tool_call(partition, offset)
 
@@ -551,17 +542,16 @@ class KafkaConnection(LogConnection):
         return await self._in_lookup_thread(self._points.near, later, back)
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """Read the epoch table, and return the calls that are `wanted`."""
+        """Read the calls that match the predicate `wanted` from the epoch table."""
         return await in_thread(self._read_calls, wanted)
 
     def _read_calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """Read all partitions of the epoch table, and return the calls that are `wanted`. This blocks."""
         partitions = read_table(self._settings, self._bootstrap, wanted=wanted)
         return [record for partition in partitions for record in partition.calls()]
 
 
 async def _seal_in_slices(sealed_records: SealedRecords, fetched: Fetched) -> Sealed:
-    """The same result as `sealed_records.of(fetched)`, without blocking the event loop."""
+    """Pass a large fetch through the seal filter in chunks, so that the event loop stays responsive."""
     parts = await map_chunks(lambda chunk: sealed_records.of(Fetched(chunk, {}, set())), fetched.records)
     end = sealed_records.of(fetched._replace(records=[]))
     records: list[CommittedRecord] = []
@@ -573,9 +563,10 @@ async def _seal_in_slices(sealed_records: SealedRecords, fetched: Fetched) -> Se
 
 
 def _about(records: list[CommittedRecord], tool_prefix: str) -> list[CommittedRecord]:
-    """The records that may be about a tool with this prefix, and the last one of each partition.
+    """Drop records that cannot be about a tool with this prefix, except the last one of each partition.
 
-    In the present schema, each decision about a call has the name of its tool.
+    A substring test avoids decoding. It is valid only for the current schema, in which every decision about a call
+    contains the tool name.
     """
     if not tool_prefix:
         return records
@@ -602,16 +593,14 @@ def _batch(decisions: list[CommittedDecision], sealed: Sealed, *, caught_up: boo
 
 @asynccontextmanager
 async def _closing(reading: CommittedReading) -> AsyncIterator[CommittedReading]:
-    """Close a reading at the end of the block."""
     try:
         yield reading
     finally:
-        # This also runs if the task is cancelled, because an open consumer goes on fetching. The consumer closes in its
+        # This also runs if the task is cancelled, because an open consumer keeps fetching. The consumer closes in its
         # thread, even if this task cannot wait for it.
         await reading.close()
 
 
 def _fail(future: "asyncio.Future[Appended]", error: Exception) -> None:
-    """Let an append raise this error, unless it has ended or was cancelled."""
     if not future.done():
         future.set_exception(error)

@@ -1,10 +1,11 @@
-"""Lets the readers of a Kafka connection share the fetches of its follower, so that each decision is fetched once.
+"""Shares one Kafka consumer among a connection's readers, so that each decision is fetched only once.
 
-1. A reader subscribes. From then on its `Feed` keeps all that the follower fetches.
-2. It reads the older decisions with a consumer of its own, until it has reached the beginning of the feed.
-3. It closes that consumer, and goes on with the feed. Records that both have fetched are dropped by their offsets.
+The follower is the background consumer with which `KafkaConnection` tails `decisions`. A reader joins it as follows:
+1. It attaches a `FollowerFeed`, which buffers everything the follower fetches from then on.
+2. It reads older decisions with a private consumer until it reaches the start of the feed.
+3. It closes that consumer and switches to the feed. Overlapping records are dropped by offset.
 
-If the reader is too slow, or the follower fails, the feed breaks, and the reader goes back to step 1.
+If the reader falls behind or the follower fails, the feed detaches and the reader returns to step 1.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ _OVERHEAD_BYTES = 300
 
 
 class Feed:
-    """The follower's fetches that one reader has not taken. It is broken until `begin_at` is called."""
+    """A bounded buffer of the follower's fetches for one reader. It starts detached."""
 
     def __init__(self) -> None:
         self.is_broken = True
@@ -28,16 +29,16 @@ class Feed:
         self._changed = asyncio.Event()
 
     def begin_at(self, positions: Mapping[int, int]) -> None:
-        """Keep the fetches from now on. `positions` are the follower's."""
+        """Start buffering at the follower's current `positions`."""
         self.is_broken = False
         self._begins_at = dict(positions)
 
     def continues(self, positions: Mapping[int, int]) -> bool:
-        """Whether a reader at these positions misses nothing if it goes on with the feed."""
+        """Return whether a reader at `positions` can switch to the feed without a gap."""
         return not self.is_broken and all(positions.get(number, -1) >= at for number, at in self._begins_at.items())
 
     def offer(self, fetched: Fetched) -> None:
-        """Add a fetch of the follower. An empty one only wakes the reader."""
+        """Buffer a fetch, or detach if the buffer is full. An empty fetch only wakes the reader."""
         if self._bytes > _MAX_BYTES:
             self.break_off()
         if fetched.next_offsets and not self.is_broken:
@@ -47,14 +48,14 @@ class Feed:
         self._changed.set()
 
     def break_off(self) -> None:
-        """Drop the waiting fetches. The reader must fetch them itself."""
+        """Discard the buffer and stop buffering. The reader must fetch those records itself."""
         self.is_broken = True
         self._fetches.clear()
         self._bytes = 0
         self._changed.set()
 
     async def take(self, positions: Mapping[int, int]) -> Fetched:
-        """The follower's next fetch, without all that lies before `positions`. It may be empty."""
+        """Wait for the next fetch, and return its records from `positions` on. It may be empty."""
         if not self._fetches and not self.is_broken:
             self._changed.clear()
             await self._changed.wait()

@@ -1,7 +1,7 @@
-"""The questions that clients ask about the past of a log, beyond what every `Connection` answers.
+"""Optional queries on a log's history, beyond the required `Connection` interface.
 
-The connections of this project are LogReaders. A connection of a user's own class need not be one: `reader_of` gives
-it a default for each method that it lacks. So no client has to ask what its connection can do.
+The built-in connections subclass `LogReader`. A user-defined connection need not: `as_log_reader` supplies a default
+for each missing method, so clients never have to test for capabilities.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,10 +15,10 @@ _ASSUMED_MAX_BODY_BYTES = 200_000
 
 
 class Batch(NamedTuple):
-    """Some committed decisions. The decisions of one partition are in the order of `seq`.
+    """A batch of committed decisions, ordered by `seq` within each partition.
 
-    `next_offsets`: for each partition in the batch, the offset after its last record. `caught_up`: all decisions that
-    were committed at the begin of the reading have been returned, with this batch. It stays True from then on.
+    `next_offsets` has the offset at which to resume each partition in the batch. `caught_up` becomes True, and stays
+    so, once every decision committed before the read started has been returned.
     """
 
     decisions: list[CommittedDecision]
@@ -27,80 +27,82 @@ class Batch(NamedTuple):
 
     @property
     def read_to(self) -> Mapping[int, int]:
-        """For each partition in the batch, the offset before which all decisions that count were returned."""
+        """For each partition in the batch, the offset below which all valid decisions have been returned."""
         return self.next_offsets
 
 
 class BatchPastVoid(Batch):
-    """A batch whose reading has passed void decisions. A later reading must begin before them, at `next_offsets`."""
+    """A batch that ends in void decisions, which are invalid because no checkpoint follows them.
+
+    The reader has scanned past them, but a resumed read must start before them, at `next_offsets`.
+    """
 
     passed: Mapping[int, int]
 
     @property
     def read_to(self) -> Mapping[int, int]:
-        """For each partition in the batch, the offset before which all decisions that count were returned."""
         return {**self.next_offsets, **self.passed}
 
 
 class LogReader:
-    """Searches a log. Each method here is the default, for a log that cannot do this search.
+    """History queries, each with a default for logs that do not support it.
 
-    A search raises ClusterError if the cluster does not answer, and LogError if records are missing or cannot be read.
+    Queries raise ClusterError if the cluster does not respond, and LogError if records are missing or unreadable.
     """
 
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """The decisions about the same call before `found`: from the opening, up to the first that is `enough`."""
+        """Fetch the call's decisions before `found`, oldest first, through the first one that satisfies `enough`."""
         return []
 
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
-        """The decisions with the same call_id among about `back` decisions before `found`, oldest first.
+        """Prefetch the decisions with the same call_id among roughly `back` records before `found`, oldest first.
 
-        This only saves time, because one read of many decisions is cheaper than a search for each. So the list may be
-        incomplete: old decisions are left out above NEARBY_BYTES, and all of them if they are in memory.
+        This is only an optimization, so the list may be incomplete. It is limited to the newest NEARBY_BYTES, and is
+        empty if the decisions are already cached.
         """
         return []
 
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
-        """A first batch of `read` that ends near the end of the log.
+        """Fast-forward to near the end of the log. Continue with `read` from the batch's `next_offsets`.
 
-        It has only the decisions about calls that are open or need a user. The default skips nothing.
+        The batch has only the decisions about calls that are open or need an operator. The default skips nothing.
         """
         return Batch([], {}, caught_up=False)
 
     async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
-        """As `skip_finished`, for a reader that needs only the tools whose names begin with the prefix."""
+        """Like `skip_finished`, for a reader that needs only the tools whose names start with `tool_prefix`."""
         return await self.skip_finished(start)
 
     async def committed_ends(self) -> Mapping[int, int]:
-        """For each partition an offset of `decisions`. A reader that has come so far has all that is committed now.
+        """Fetch the offsets that a reader must reach to have seen every decision committed so far.
 
-        The default is empty, so a reader only waits until it has caught up once.
+        With the empty default, a reader waits only for its initial catch-up.
         """
         return {}
 
     async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
-        """A start for `read` that misses no decision from this time on. The default is the beginning."""
+        """Fetch start offsets for `read` that cover all decisions since `timestamp_ms`. Defaults to the beginning."""
         return {}
 
     async def archived_to(self) -> Mapping[int, int]:
-        """For each partition the first offset of `decisions`, if the decisions before it are archived. Otherwise empty.
+        """Fetch the offsets below which decisions are archived, or an empty mapping if there is no archive.
 
-        No archived decision has an open dispatch.
+        Archived decisions have no pending tool run or undo.
         """
         return {}
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """The calls of the epoch table that are `wanted`. The table may be a second older than the decisions."""
+        """Fetch the latest state of the calls that match `wanted`. It may lag the decisions by a second."""
         raise UsageError("this connection cannot list calls")
 
     async def max_body_bytes(self) -> int:
-        """The largest size of arguments and payloads that the processor accepts. A larger answer becomes unknown."""
+        """Fetch the processor's size limit for arguments and payloads. A larger result counts as unknown."""
         return _ASSUMED_MAX_BODY_BYTES
 
     async def retention_ms(self) -> int | None:
-        """The time for which the processor remembers a closed call, or None if the log does not tell it yet."""
+        """Fetch how long the processor retains closed calls, or None if that is not known yet."""
         return None
 
 
@@ -108,7 +110,7 @@ _SEARCHES = [name for name in vars(LogReader) if not name.startswith("_")]
 
 
 def reader_of(connection: object) -> LogReader:
-    """The searches of a connection, with the defaults for those that it lacks."""
+    """Adapt a connection to `LogReader`, using the defaults for the methods that it does not implement."""
     if isinstance(connection, LogReader):
         return connection
     reader = LogReader()

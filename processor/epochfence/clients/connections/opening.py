@@ -1,7 +1,6 @@
-"""`connect` opens a connection to a log, which is a cluster or a file.
+"""`connect`, which opens a connection to a log in Kafka or in a file.
 
-The settings and the chosen kind of connection are imported only then. So a program on a file never loads Kafka's
-client.
+The settings and connection classes are imported lazily, so a program that uses a file never loads the Kafka client.
 """
 
 from collections.abc import AsyncIterator
@@ -28,16 +27,16 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
 
     `settings` is one of:
 
-    - all settings
+    - a `Settings` object
     - `file:agent.epochfence`: a log in a file on this machine. The file is created if it is missing. Its processor
-      starts and ends by itself.
+      starts and stops automatically.
     - `host:port`: a cluster
     - None: the settings of `epochfence.toml` and the environment (`epochfence.settings.load_settings`). If they name no
       log, this is the broker that `epochfence broker start` runs on this machine, else a file in the user's data
-      folder.
+      directory.
 
-    Raises UsageError if a topic is missing, the file cannot be a log or a setting does not fit; LogError if the file
-    contradicts itself; ClusterError if the cluster does not answer within 10 s.
+    Raises UsageError if a topic is missing, the file cannot be a log or a setting is invalid; LogError if the file
+    is inconsistent; ClusterError if the cluster does not respond within 10 s.
 
     Example:
 
@@ -52,7 +51,8 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
         asyncio.run(main())
     """
     chosen, address = await in_thread(_settings_and_address, settings)
-    from epochfence.log.choice import options_of  # `_settings_and_address` has imported it, outside of the event loop
+    # This import does not block the event loop: `_resolve_settings` has already loaded the module in a thread.
+    from epochfence.log.choice import options_of
 
     if is_file(address):
         from epochfence.clients.connections.file import FileConnection
@@ -67,7 +67,7 @@ async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[Ka
 
 
 def _settings_and_address(given: "Settings | str | None") -> "tuple[Settings, str]":
-    """The settings, and the address of their log."""
+    """Load the settings if needed, and return them with the log's address."""
     from epochfence.log.choice import find_log
     from epochfence.settings import load_settings
 

@@ -1,4 +1,4 @@
-"""Reports an outage of the log at its start, at intervals and at its end, however many attempts fail meanwhile."""
+"""Rate-limited logging of connection outages: once at the start, periodically during one, and once on recovery."""
 
 import time
 
@@ -8,7 +8,7 @@ log = Log()
 
 
 class Outage:
-    """The failures of one connection. An outage lasts while any of its activities fails, such as "reading"."""
+    """Tracks a connection's failures. An outage lasts while any activity, such as "reading", is failing."""
 
     def __init__(self) -> None:
         self._failing: dict[object, str] = {}
@@ -17,11 +17,10 @@ class Outage:
 
     @property
     def reason(self) -> str | None:
-        """Why the log is unavailable, or None. Any thread may ask."""
+        """Why the log is unavailable, or None. Thread-safe."""
         return next(iter(self._failing.copy().values()), None)
 
     def note_failure(self, activity: object, why: str) -> None:
-        """An attempt has failed."""
         now_s = time.monotonic()
         if not self._failing:
             self._began_s = self._reported_s = now_s
@@ -32,16 +31,15 @@ class Outage:
         self._failing[activity] = why
 
     def note_success(self, activity: object) -> None:
-        """An attempt has succeeded."""
         if self._failing.pop(activity, None) is not None and not self._failing:
             log.warning("the log is available again", seconds=round(time.monotonic() - self._began_s))
 
     def forget(self, activity: object) -> None:
-        """An activity has stopped, so it says nothing about the log any more."""
+        """Stop tracking an activity that is no longer running, without logging a recovery."""
         self._failing.pop(activity, None)
 
 
 def outage_of(connection: object) -> Outage:
-    """The connection's Outage, or a new one for a connection of the user's own class."""
+    """Return the connection's tracker, or a new one if a user-defined connection has none."""
     outage = getattr(connection, "outage", None)
     return outage if isinstance(outage, Outage) else Outage()

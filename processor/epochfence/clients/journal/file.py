@@ -1,15 +1,15 @@
-"""The journal in a SQLite file on this machine. Several processes may share it.
+"""A journal stored in a local SQLite file, which several processes may share.
 
-Each transaction waits for the disk, so its data survives a loss of power.
-
-The journal uses a write-ahead log, which needs one wait for the disk instead of three. Processes share memory for this
-log. A network file system cannot do that, so there the journal has no write-ahead log. In SQLite from 3.7.0 to 3.51.2,
-the file may be damaged if one process copies the log back while another resets it
-(https://sqlite.org/wal.html#walresetbug). So SQLite does not copy the log back by itself here. This module does it, in
-a mode that keeps other writers out.
-
-All connections of a process to one file share SQLite's locks and its `-shm`. A forked process inherits SQLite's notes
-about these locks, but not the locks. So a process has one connection for each file, and closes it before a fork.
+A journal records started tools and completed undos, so that a restart does not repeat them. The SQL is in
+`statements.py`. This module manages the connection:
+- Every commit is synced to disk. WAL mode needs one fsync instead of three, but relies on shared memory, so it is
+  disabled on network file systems.
+- In SQLite 3.7.0 to 3.51.2, a checkpoint that races with a WAL reset can corrupt the file
+  (https://sqlite.org/wal.html#walresetbug). Automatic checkpoints are therefore replaced by TRUNCATE checkpoints, which
+  block other writers.
+- A process's connections to a file share its locks and `-shm` mapping. A forked child inherits SQLite's lock state but
+  not the locks. So each process keeps one connection per file and closes it before forking.
+- If a side file (`-wal` or `-shm`) is deleted while in use, its commits are copied into the main file.
 """
 
 import os
@@ -49,14 +49,13 @@ from epochfence.system.locks import folder_locked
 log = Log()
 
 BUSY_TIMEOUT_S = 30.0
-"""Time for which a transaction waits for one of another process."""
+"""How long a transaction waits for another process's lock."""
 _BUSY_PAUSE_S = 0.01
 _LOG_BYTES = 4 << 20
-"""If the write-ahead log is longer, it is copied back into the file."""
 _LOG_S = 3_600.0
-"""It is also copied back after this time, because it has answers that the journal has dropped."""
+"""Even a small WAL is checkpointed this often, because it still contains erased results."""
 _READERS_MS = 1_000
-"""Time for which copying back waits for readers. Other writers wait during this time."""
+"""How long a checkpoint waits for readers. Other writers are blocked meanwhile."""
 _MOUNTS = Path("/proc/self/mountinfo")
 _NETWORKED = frozenset(
     [
@@ -79,14 +78,11 @@ _NETWORKED = frozenset(
 
 
 class JournalError(EpochfenceError):
-    """The journal could not record an entry, or it is not known whether it did. Do not start a tool after this."""
+    """A journal write failed or has an unknown outcome. The tool must not be started."""
 
 
 class JournalBlockedError(JournalError, ClusterError):
-    """The disk is full, or another process writes for too long.
-
-    Nothing was recorded. The same write may succeed later.
-    """
+    """The disk is full, or another process held the lock too long. Nothing was written, so a retry is safe."""
 
 
 class FileJournal:
@@ -110,7 +106,8 @@ class FileJournal:
             asyncio.run(main(journal))
     """
 
-    losses = in_doubt_before_ms = 0  # a file forgets nothing
+    # These track database failovers, which a local file does not have.
+    losses = in_doubt_before_ms = 0
 
     def __init__(self, path: Path | str) -> None:
         self._path = _absolute(str(path))
@@ -139,15 +136,15 @@ class FileJournal:
                 self._database.close()
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
-        """The journal of one gateway. From now on, an earlier process with the same owner is fenced."""
+        """Open a gateway's journal, fencing any earlier process with the same `owner`."""
         return SqlStartJournal(self, topic_id, runner, owner)
 
     def done_keys(self, topic_id: str, name: str) -> SqlDoneJournal:
-        """The journal of one compensator."""
+        """Open a compensator's journal."""
         return SqlDoneJournal(self, topic_id, name)
 
     def erase_bodies(self, before_ms: int) -> None:
-        """Drop the answers from before a time, and write the file again without deleted bytes. Raises JournalError."""
+        """Erase results older than `before_ms`, and vacuum the file so no bytes remain. Raises JournalError."""
         self.run(lambda execute: [execute(statement, {"before_ms": before_ms}) for statement in ERASE_BODIES])
         try:
             with self._database.turn():
@@ -162,7 +159,7 @@ class FileJournal:
 
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
-        """A transaction of the journal's file. Raises JournalError, and UsageError in a forked process."""
+        """Open a write transaction. Raises JournalError, or UsageError in a forked child."""
         if os.getpid() != self._process:
             raise UsageError(f"the journal {self._path} was opened before a fork: open it in each process")
         try:
@@ -186,13 +183,13 @@ class FileJournal:
 
 
 class _JournalConnection:
-    """This process's connection to the file of a journal. Use it inside `turn`."""
+    """This process's only connection to a journal file. Use it inside `locked()`."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self.users: weakref.WeakSet[FileJournal] = weakref.WeakSet()
         self._queue = threading.Lock()
-        """Threads wait here for their turn. A thread that waits for a fork has only this lock."""
+        """Serializes threads. One that is blocked by a fork holds only this lock, so the connection counts as idle."""
         self._working = threading.Lock()
         self._inode: Inode | None = None
         self._is_connected = False
@@ -201,12 +198,12 @@ class _JournalConnection:
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """Keep other threads and forks away from the connection."""
+        """Acquire exclusive use of the connection, and hold off forks."""
         with self._queue, sqlite_use, self._working:
             yield
 
     def is_in_place(self) -> bool:
-        """Whether the file still has its name. True before it is opened."""
+        """Return whether the path still refers to the opened inode. True if not opened yet."""
         return self._inode in (None, inode_of(self._path))
 
     def is_whole(self) -> bool:
@@ -214,7 +211,7 @@ class _JournalConnection:
         return self._is_connected and self._side_files.deleted() is None
 
     def connect_if_needed(self) -> None:
-        """Open the file. If one of SQLite's files beside it was deleted, save the commits and open it again."""
+        """Open the file if necessary. If a side file was deleted, recover its commits and reconnect."""
         if self.is_whole():
             return
         if self._is_connected and Path(self._path).exists():
@@ -229,15 +226,15 @@ class _JournalConnection:
             self._connect()
 
     def close(self) -> None:
-        """Close the connection after the last journal. A new journal may open it again."""
+        """Close the connection once no journal uses it. A new journal may reopen it."""
         if self._is_connected:
             with suppress(sqlite3.Error):
-                self._save_deleted_files()  # SQLite saves only if no other process has the file open
+                self._save_deleted_files()  # SQLite checkpoints only if no other process has the file open
             self._disconnect()
         self._inode = None
 
     def close_before_fork(self) -> None:
-        """Close the connection unless a thread works with it. The next transaction opens it again."""
+        """Close the connection unless a thread is using it. The next transaction reopens it."""
         if not self._working.acquire(blocking=False):
             return
         try:
@@ -249,12 +246,12 @@ class _JournalConnection:
             self._working.release()
 
     def abandon_if_inherited(self) -> None:
-        """Keep a forked process away from a file that its parent could not close."""
+        """In a forked child, mark the file as unusable if the parent could not close it before the fork."""
         if self._is_connected or self._working.locked():
             abandon(self, self._inode or inode_of(self._path))
 
     def _refuse_lost_file(self) -> None:
-        """Raise JournalError if the file that this process has used is gone, or must not be used here any more."""
+        """Raise JournalError if the file was deleted, replaced, or marked as unusable in this process."""
         if not self.is_in_place():
             how = "replaced" if Path(self._path).exists() else "deleted or moved"
             raise JournalError(f"the journal {self._path} was {how} while it was in use: put it back")
@@ -265,9 +262,9 @@ class _JournalConnection:
             )
 
     def _wait_until_saved(self) -> None:
-        """Wait while another process still uses deleted files of this journal.
+        """Wait while another process still has deleted side files open.
 
-        These files may have the newest records, and without them a tool could run twice.
+        They may hold the newest commits, without which a tool could run twice.
         """
         path = Path(self._path)
         deadline = time.monotonic() + BUSY_TIMEOUT_S
@@ -282,20 +279,17 @@ class _JournalConnection:
             time.sleep(_BUSY_PAUSE_S)
 
     def _save_deleted_files(self) -> None:
-        """If a file beside the journal was deleted, copy its commits into the journal's own file."""
+        """If a side file was deleted, copy its commits into the main file."""
         if (deleted := self._side_files.deleted()) is not None:
             log.warning("a file of the journal was deleted while it was in use", path=deleted)
             self._side_files.save()
 
     def _connect(self) -> None:
-        """Open the file, and create it for its owner alone if it is missing.
-
-        Note its inodes, to notice a deletion later.
-        """
+        """Open or create the file, and record the inodes so that a deletion can be detected."""
         with ExitStack() as unless_it_opens:
             if self._path != ":memory:":
                 _create_for_owner(self._path)
-            # isolation_level=None: the module begins no transactions by itself.
+            # isolation_level=None disables sqlite3's implicit transactions.
             self._connection = sqlite3.connect(
                 self._path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S
             )
@@ -308,36 +302,34 @@ class _JournalConnection:
         self._unless_closed = weakref.finalize(self, self._side_files.abandon_if_outdated)
 
     def _disconnect(self) -> None:
-        """Close the connection to SQLite. The next transaction opens it again."""
         self._side_files.close()
         self._unless_closed.detach()
         self._is_connected = False
 
     def _configure(self) -> None:
-        """Check a new connection's file, and set the modes in which a commit survives a loss of power."""
+        """Validate the file, and set the pragmas that make commits survive a power failure."""
         execute = self._connection.execute
         self._refuse_other_database(execute)  # first, so that another program's file is not changed
         if self._path != ":memory:":
             revoke_read_access(self._path)
         if self._path != ":memory:" and _is_over_a_network(Path(self._path)):
-            if not self.users:  # not after each fork
+            if not self.users:  # warn once, not on every reconnect
                 log.warning("the journal is on a network file system: use it on one machine only", path=self._path)
             with suppress(sqlite3.OperationalError):  # another process uses a write-ahead log
                 execute("PRAGMA journal_mode = DELETE")
         else:
             self._use_write_ahead_log()
         ((mode,),) = execute("PRAGMA journal_mode").fetchall()
-        # With NORMAL, the default, a write-ahead log is not synced at a commit, and a loss of power could undo the
-        # commit. Without such a log, a commit deletes a file, and EXTRA also syncs the directory.
+        # In WAL mode, NORMAL does not sync on commit. In DELETE mode, a commit unlinks the rollback journal, so the
+        # directory must be synced too, which requires EXTRA.
         execute(f"PRAGMA synchronous = {'FULL' if mode == 'wal' else 'EXTRA'}")
         execute("PRAGMA wal_autocheckpoint = 0")
-        execute("PRAGMA secure_delete = ON")  # a dropped answer must not stay in a free page
+        execute("PRAGMA secure_delete = ON")  # an erased result must not stay in a free page
         execute("PRAGMA fullfsync = ON")  # macOS: fsync alone does not reach the disk
         self._create_or_check_tables()
 
     def _use_write_ahead_log(self) -> None:
-        """Switch the file to a write-ahead log. While another process does the same, wait for it."""
-        # If several processes open a new file, one of them sets the mode. SQLite does not let the others wait.
+        # SQLite ignores the busy timeout when several processes switch a new file to WAL mode, so retry here.
         deadline = time.monotonic() + BUSY_TIMEOUT_S
         while True:
             try:
@@ -360,7 +352,7 @@ class _JournalConnection:
             raise UsageError(f"the journal {self._path} has format {version}; this program knows {FORMAT}")
 
     def _refuse_other_database(self, execute: Callable[..., sqlite3.Cursor]) -> bool:
-        """Whether the file is a journal already. Raises UsageError if it is another program's database."""
+        """Return True for an existing journal and False for an empty database. Otherwise raise UsageError."""
         names = execute("SELECT name FROM sqlite_master").fetchall()
         if names and ("epochfence_journal_format",) not in names:
             raise UsageError(f"{self._path} is another program's database, not a journal")
@@ -368,7 +360,6 @@ class _JournalConnection:
 
     @contextmanager
     def transaction(self) -> Iterator[Callable[..., sqlite3.Cursor]]:
-        """A transaction. Raises sqlite3.Error."""
         # With IMMEDIATE a transaction waits for the lock at its beginning. Otherwise it could fail at its first write.
         self._connection.execute("BEGIN IMMEDIATE")
         try:
@@ -380,16 +371,13 @@ class _JournalConnection:
             raise
 
     def write_anew(self) -> None:
-        """Write the file again, and empty the write-ahead log. Raises sqlite3.Error."""
+        """Rebuild the file and truncate the WAL. Raises sqlite3.Error."""
         self._connection.execute("VACUUM")
         if self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]:
             raise sqlite3.OperationalError("another program is reading it")
 
     def copy_log_back(self) -> None:
-        """Copy the write-ahead log back if it is long or old.
-
-        TRUNCATE keeps writers out meanwhile. SQLite's own copying does not.
-        """
+        """Checkpoint the WAL if it is too large or too old."""
         try:
             length = Path(f"{self._path}-wal").stat().st_size
         except OSError:
@@ -405,7 +393,7 @@ class _JournalConnection:
 
 
 class _JournalConnections:
-    """The connections of this process's journals, one for each file."""
+    """This process's journal connections, one per file."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -414,7 +402,7 @@ class _JournalConnections:
         os.register_at_fork(after_in_child=self._after_in_child)
 
     def at(self, path: str) -> _JournalConnection:
-        """The connection to the file at this path. Each journal in memory gets one of its own."""
+        """Return the shared connection for `path`. In-memory journals never share one."""
         if path == ":memory:":
             return _JournalConnection(path)
         with sqlite_use, self._lock:
@@ -429,7 +417,6 @@ class _JournalConnections:
             connection.close_before_fork()
 
     def _after_in_child(self) -> None:
-        """In a forked process, give up the inherited connections, and begin without any."""
         for connection in self._all.values():
             connection.abandon_if_inherited()
         self._lock = threading.Lock()
@@ -440,7 +427,7 @@ _connections = _JournalConnections()
 
 
 def _absolute(path: str) -> str:
-    """The path to which SQLite's write-ahead log belongs, also after a change of the working directory."""
+    """Return the real path, so that the WAL can still be found after the working directory changes."""
     if path == ":memory:":
         return path
     try:
@@ -450,10 +437,7 @@ def _absolute(path: str) -> str:
 
 
 def _create_for_owner(path: str) -> None:
-    """Create the file, if it is missing, so that only its owner can read its keys and answers.
-
-    SQLite gives the files beside it the same permissions.
-    """
+    """Create the file with mode 0600 if it is missing. SQLite copies the mode to the side files."""
     with suppress(OSError):  # it exists, or SQLite reports the cause
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
 

@@ -1,4 +1,4 @@
-"""Gathers the writes of many tasks to a journal into groups, so that they share one wait for the disk."""
+"""Group commit for journals: batches the writes of concurrent tasks so that they share one fsync."""
 
 import asyncio
 from collections import deque
@@ -20,11 +20,10 @@ _MAX_ITEMS = 256
 
 
 class Grouped(Generic[Item, Value]):
-    """Gives items to `write` in groups of up to 256, in a thread, one group after the other.
+    """Passes submitted items to the blocking function `write` in a thread, one batch at a time.
 
-    A journal waits for the disk at each write. In groups, thousands of writes a second share some hundred waits.
-    `write` returns a value for each item, or raises an error for all of them. If the journal is blocked, the write is
-    repeated until `close`.
+    `write` returns one value per item, or raises for the whole batch. A ClusterError, such as a full disk, is retried
+    with backoff until `close` is called.
     """
 
     def __init__(self, write: Callable[[Sequence[Item]], Sequence[Value]]) -> None:
@@ -34,7 +33,7 @@ class Grouped(Generic[Item, Value]):
         self._closing = asyncio.Event()
 
     async def do(self, item: Item) -> Value:
-        """Return the value of the item when it is written. Raises the errors of `write`.
+        """Wait until the item is written, and return its value or raise the error from `write`.
 
         If this is cancelled, the item may still be written.
         """
@@ -46,19 +45,17 @@ class Grouped(Generic[Item, Value]):
         return await written
 
     async def close(self) -> None:
-        """Wait until all items are written. A write to a blocked journal is not repeated any more."""
+        """Stop retrying failed writes, and wait for the queue to drain."""
         self._closing.set()
         while self._writing is not None and self._is_writing():
             await asyncio.wait([self._writing])
         self._closing.clear()
 
     def _is_writing(self) -> bool:
-        """Whether the task that writes the groups still runs."""
-        # If a task is cancelled before it begins, its `finally` does not run.
+        # Check `done()` too: a task cancelled before it starts never runs the `finally` that clears the attribute.
         return self._writing is not None and not self._writing.done()
 
     async def _write_all(self) -> None:
-        """Write group after group, until no item waits."""
         try:
             while self._waiting:
                 group = [self._waiting.popleft() for _ in range(min(_MAX_ITEMS, len(self._waiting)))]
@@ -67,7 +64,6 @@ class Grouped(Generic[Item, Value]):
             self._writing = None
 
     async def _write_group(self, group: list[tuple[Item, "asyncio.Future[Value]"]]) -> None:
-        """Write a group, and give each waiting caller its value or the error."""
         try:
             values = await self._write_until_it_works([item for item, _ in group])
         except Exception as error:  # noqa: BLE001 - the callers get every error
@@ -80,7 +76,6 @@ class Grouped(Generic[Item, Value]):
                 written.set_result(value)
 
     async def _write_until_it_works(self, items: list[Item]) -> Sequence[Value]:
-        """Write the items in a thread. While the journal is blocked, retry with backoff, until `close` is called."""
         pauses = pauses_s()
         while True:
             try:

@@ -1,9 +1,13 @@
-"""The interfaces of the journals of gateways and compensators.
+"""Interfaces of the journals that keep a restarted client from repeating work.
 
-Every method blocks, so call it in a thread. When it returns, its entries are durable. It records all of them or none.
+A gateway runs tools and uses a `StartJournal`. It records a start before running the tool, then the result (`answer`),
+and marks the entry as settled once it has read the processor's decision about that result. Gateways with the same
+`runner` name share their starts, and `owner` identifies one of them. A compensator runs undos and records completed
+ones in a `DoneJournal`.
 
-All entries belong to one topic of decisions, by the topic's id. Incarnations are offsets, so after the topic is created
-again, tokens and keys repeat. An entry of the old topic must not be used for a new call.
+All methods block, so call them in a thread. Writes are atomic, and durable on return. Entries are scoped to the id of
+the `decisions` topic, because fence tokens and compensation keys contain offsets, which repeat if the topic is
+recreated.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,10 +18,7 @@ from epochfence.protocol.vocabulary import Outcome
 
 
 class Start(NamedTuple):
-    """One start of a tool.
-
-    `released_at_ms`: the broker's time of its dispatch's decision, or None if it is not known.
-    """
+    """One execution of a tool. `released_at_ms` is the broker timestamp of its dispatch, if known."""
 
     call_id: str
     token: FenceToken
@@ -26,7 +27,7 @@ class Start(NamedTuple):
 
 
 class RecordedAnswer(NamedTuple):
-    """The answer to a start. Each time it is sent, it has the same event_id."""
+    """The result of an execution. It keeps its `event_id` when resent."""
 
     event_id: str
     outcome: Outcome
@@ -34,7 +35,7 @@ class RecordedAnswer(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A recorded start, the gateway that recorded it, and its answer, or None if there is none."""
+    """A recorded start, with the gateway that recorded it and its result, if any."""
 
     start: Start
     owner: str
@@ -42,7 +43,7 @@ class Entry(NamedTuple):
 
 
 class Done(NamedTuple):
-    """A compensation key that is done, its execution, and the payload of the answer."""
+    """A completed undo: its compensation key, execution id and result payload."""
 
     key: str
     execution_id: str
@@ -50,78 +51,76 @@ class Done(NamedTuple):
 
 
 class Positions(Protocol):
-    """The offsets where the owner begins to read decisions after a restart."""
+    """The saved offsets from which a client resumes reading decisions after a restart."""
 
     def positions(self) -> dict[int, int]:
-        """Partition -> offset. Partitions without a position are left out."""
+        """Return the saved offset of each partition that has one."""
 
     def move(self, next_offsets: Mapping[int, int]) -> None:
-        """Replace the positions of these partitions."""
+        """Save new offsets for these partitions."""
 
 
 class StartJournal(Positions, Protocol):
-    """The starts of one runner, for one of its gateways (`owner`).
+    """One gateway's access to the starts of its runner.
 
-    If another process has taken over the owner's name, every write raises FencedError.
+    Once another process takes over the `owner` name, every write raises FencedError.
     """
 
     def unsettled(self) -> list[Entry]:
-        """The owner's entries that are not settled."""
+        """Return this owner's unsettled entries."""
 
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
-        """Record starts, at most one for each call_id and token.
+        """Record starts, at most one per call_id and token. For each, return:
 
-        For each start it returns None if it is recorded, and otherwise the entry that exists, which may be another
-        gateway's. The returned entry may contain the same start. Then the start is recorded, and the owner must answer
-        it, but the journal may have forgotten an earlier start of the token.
+        - None if it was recorded and the tool may run;
+        - the existing entry, possibly another gateway's, if it is a duplicate;
+        - an entry with the same start if it was recorded, but a failover may have lost an earlier one. The owner must
+          still report a result for it.
         """
 
     def begin_again(self, start: Start) -> None:
-        """Give the owner's unanswered entry with this token a new execution_id."""
+        """Assign a new execution_id to this owner's entry for the token, which must have no result yet."""
 
     def answer(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> None:
-        """Record answers to the owner's starts. A later answer to the same start replaces the earlier one."""
+        """Record results for this owner's starts, replacing any earlier ones."""
 
     def settle(self, starts: Sequence[Start], now_ms: int) -> None:
-        """Mark starts as settled, because the decisions about their answers were read.
-
-        A second start is still refused.
-        """
+        """Mark starts whose results have been decided. Their entries still block duplicate starts."""
 
     def forget(self, settled_before_ms: int) -> int:
-        """Delete entries that were settled before this time. Returns their number."""
+        """Delete entries settled before this time, and return the count."""
 
 
 class DoneJournal(Positions, Protocol):
-    """The keys that are done. All compensators of a topic share them, but each has its own positions."""
+    """Completed undos by compensation key. All compensators of a topic share them, but not their positions."""
 
     def done(self, keys: Sequence[str]) -> list[Done | None]:
-        """For each key its entry, or None if it is not done."""
+        """Return each key's entry, or None if its undo has not completed."""
 
     def finish(self, done: Sequence[Done], now_ms: int) -> list[Done]:
-        """Record keys as done. Returns for each key the first entry, which may have another execution."""
+        """Record completed undos, and return the stored entry for each key. The first write wins."""
 
     def forget(self, done_before_ms: int) -> int:
-        """Delete entries from before this time. Returns their number."""
+        """Delete entries completed before this time, and return the count."""
 
 
 @runtime_checkable
 class ErasesAnswers(Protocol):
-    """A StartJournal or a DoneJournal that can drop answers, because they may have personal data."""
+    """A StartJournal or DoneJournal that can erase results, which may contain personal data."""
 
     def erase(self, entries: Sequence[Any]) -> None:
-        """Drop the answers of settled starts, or of done keys. The log has them. The entries stay."""
+        """Erase the results of settled starts or completed undos, but keep the entries. The log has a copy."""
 
 
 class CompensatorJournal(Protocol):
     """The part of a journal that a compensator uses."""
 
     def done_keys(self, topic_id: str, name: str) -> DoneJournal:
-        """The journal of one compensator."""
+        """Open a compensator's journal."""
 
 
 class Journal(CompensatorJournal, Protocol):
-    """A place that survives the process: a file, or a database that several machines share."""
+    """Storage that outlives the process: a file, or a database shared by several machines."""
 
     def starts(self, topic_id: str, runner: str, owner: str) -> StartJournal:
-        """The journal of a gateway. From now on, an earlier process with the same owner is fenced."""
+        """Open a gateway's journal, fencing any earlier process with the same `owner`."""

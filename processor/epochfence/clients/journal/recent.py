@@ -1,7 +1,7 @@
-"""The journal of a fence that was given none. It has only the newest done keys, so its memory is bounded.
+"""The default journal of a `Fence`: a bounded in-memory cache of completed undos.
 
-A fence does not depend on a done key: the ledger `undos` says which undos have run, to this process as to a replica or
-a new start. A key saves reading that ledger, and lets a repeated OK name the first execution.
+Losing an entry is safe, because the `undos` ledger in the log is the durable record for all replicas. A cache hit
+avoids reading that ledger, and lets a resent OK result carry the id of the original execution.
 """
 
 import threading
@@ -14,33 +14,31 @@ _MAX_KEYS = 10_000
 
 
 class RecentDoneKeys:
-    """A `DoneJournal` in memory for one compensator. Threads may share it."""
+    """A thread-safe, in-memory `DoneJournal` for a single compensator."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._done: BoundedDict[str, Done] = BoundedDict(_MAX_KEYS)
 
     def done_keys(self, topic_id: str, name: str) -> "RecentDoneKeys":
-        """The journal of its one compensator."""
         return self
 
     def positions(self) -> dict[int, int]:
-        """There are none, because no start comes before this one."""
         return {}
 
     def move(self, next_offsets: Mapping[int, int]) -> None:
-        """No later start could read the positions."""
+        """Do nothing: saved offsets would not survive a restart."""
 
     def done(self, keys: Sequence[str]) -> list[Done | None]:
-        """For each key its entry, or None if it is not done or was dropped."""
+        """Return each key's entry, or None if its undo has not completed or was evicted."""
         with self._lock:
             return [self._done.get(key) for key in keys]
 
     def finish(self, done: Sequence[Done], now_ms: int) -> list[Done]:
-        """Record keys as done. Returns for each key the first entry, which may be of another execution."""
+        """Record completed undos, and return the stored entry for each key. The first write wins."""
         with self._lock:
             return [self._done.setdefault(entry.key, entry) for entry in done]
 
     def forget(self, done_before_ms: int) -> int:
-        """Keys are dropped by their number, not by their age."""
+        """Do nothing: entries are evicted by count, not by age."""
         return 0

@@ -1,14 +1,12 @@
-"""The journal in a PostgreSQL database that several machines share. Needs `epochfence[sql]` and a driver.
+"""A journal in a PostgreSQL database shared by several machines. Requires `epochfence[sql]` and a driver.
 
-On one machine, use `epochfence.clients.journal.file`.
+A journal records tool starts so that no tool runs twice. An asynchronous standby can lose the newest of them in a
+failover, so each transaction:
+1. Waits for the disk and for the standbys in `synchronous_standby_names`.
+2. Compares the server's system identifier and timeline, which every failover changes, with the last known ones.
 
-The entries must survive a failover. A standby with asynchronous replication lacks the last transactions when it takes
-over. If the start of a tool is among them, the tool would run twice. So each transaction
-
-1. waits for the disk, and for the standbys in `synchronous_standby_names`;
-2. asks for the server's system identifier and timeline. Every failover changes the timeline. The journal stores the
-   last server. If the server has changed, and the last one had no synchronous standby, starts may be lost.
-   `statements.py` says what happens then.
+If the server changed and the old one had no synchronous standby, `losses` is incremented and `in_doubt_before_ms`
+records the time. `statements.py` uses both to recover. On a single machine, use `FileJournal`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -42,7 +40,7 @@ _SETUP_LOCK = 0x65706F6368  # "epoch"
 """An advisory lock, so that only one process at a time creates the tables."""
 
 _DURABLE = "SELECT set_config('synchronous_commit', 'on', true)"
-"""Set for each transaction, because the database's default may be to answer before the commit is durable."""
+"""Set per transaction, because the database may default to acknowledging commits before they are durable."""
 _DURABLE_AND_WHERE = f"""{_DURABLE},
     (SELECT system_identifier FROM pg_control_system()),
     CASE WHEN NOT pg_is_in_recovery() THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END,
@@ -53,21 +51,19 @@ _ASYNCHRONOUS_STANDBYS = """SELECT count(*) FROM pg_stat_replication
 
 
 class _DatabaseServer(NamedTuple):
-    """The server that has the journal. The same numbers are stored in the journal."""
+    """The identity and replication mode of a server, as integers so that an `OffsetStore` can hold them."""
 
     system: int
     timeline: int
     is_synchronous: int
 
     def may_lose_writes_to(self, successor: "_DatabaseServer") -> bool:
-        """Whether another server has taken over, and this one did not wait for a standby at its commits."""
+        """Return whether `successor` is a different server and this one committed without waiting for a standby."""
         is_same = (self.system, self.timeline) == (successor.system, successor.timeline)
         return not is_same and not self.is_synchronous
 
 
 class _OtherServerError(Exception):
-    """The journal is on another server than before."""
-
     def __init__(self, server: _DatabaseServer) -> None:
         super().__init__(server)
         self.server = server
@@ -77,10 +73,10 @@ class SqlJournal:
     """A journal of gateways and compensators in PostgreSQL. Threads may share it. It uses the engine's pool.
 
     The tables (`epochfence_journal_*`) are created if they are missing, in the first schema of the search path.
-    `asynchronous_standby`: what to do if the server has standbys and waits for none of them. Raises UsageError in this
-    case with "refuse", and for another kind of database.
+    `asynchronous_standby`: what to do if all of the server's standbys are asynchronous. "refuse" raises UsageError, as
+    does a database other than PostgreSQL.
 
-    If the database does not answer, every method waits up to 30 s and then raises JournalError. It also does so if the
+    If the database does not respond, every method waits up to 30 s and then raises JournalError. It also does so if the
     database does not confirm a commit.
 
     Example:
@@ -142,17 +138,17 @@ class SqlJournal:
         return version, asynchronous_standbys
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
-        """The journal of one gateway. From now on, an earlier process with the same owner is fenced."""
+        """Open a gateway's journal, fencing any earlier process with the same `owner`."""
         return SqlStartJournal(self, topic_id, runner, owner)
 
     def done_keys(self, topic_id: str, name: str) -> SqlDoneJournal:
-        """The journal of one compensator."""
+        """Open a compensator's journal."""
         return SqlDoneJournal(self, topic_id, name)
 
     def run(self, work: Callable[[Execute], Value]) -> Value:
-        """Run `work` in a transaction, and return its result when the commit is durable. Raises JournalError.
+        """Run `work` in a transaction, and return its result once the commit is durable. Raises JournalError.
 
-        If another server has the journal now, that server is recorded first, and then `work` runs.
+        After a failover, the new server is recorded before `work` runs.
         """
         try:
             while True:
@@ -163,15 +159,16 @@ class SqlJournal:
                     before = self._server
                     if before is not None and before.may_lose_writes_to(other.server):
                         self.losses += 1
-                    self._server = other.server  # set last, because other threads go on when they see it
+                    # Assign this last: other threads proceed as soon as they see the new server.
+                    self._server = other.server
         except SQLAlchemyError as error:
             raise _journal_error(error) from None
 
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
-        """A transaction of the journal's database, for programs written for release 0.1.0. Raises JournalError.
+        """Open a transaction. Raises JournalError.
 
-        `run` also repeats it after a failover.
+        Kept for compatibility with release 0.1.0. Prefer `run`, which retries after a failover.
         """
         try:
             with self._engine.begin() as connection:
@@ -181,7 +178,7 @@ class SqlJournal:
             raise _journal_error(error) from None
 
     def _work(self, work: Callable[[Execute], Value], connection: Connection) -> Value:
-        """Make the transaction durable and run `work` in it. Raises _OtherServerError if the server has changed."""
+        """Run `work` with synchronous commit enabled. Raises _ServerChangedError after a failover."""
         execute = partial(_execute, connection)
         if not self._knows_server:
             execute(_DURABLE, {})
@@ -192,9 +189,10 @@ class SqlJournal:
         return work(execute)
 
     def _record_server(self, server: _DatabaseServer, connection: Connection) -> int:
-        """Store this server in place of the last one. Returns the time before which starts may be lost."""
+        """Store the current server, and return the time before which recorded starts may have been lost."""
         execute = partial(_execute, connection)
         execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _SETUP_LOCK})
+        # Keys 0 to 2 hold the fields of `_DatabaseServer`, and key 3 holds `in_doubt_before_ms`.
         stored = self._last_server.read(execute)
         *last_facts, in_doubt_before_ms = (stored.get(number, 0) for number in range(4))
         last_server = _DatabaseServer(*last_facts)
@@ -206,7 +204,7 @@ class SqlJournal:
 
 
 def _knows_server(connection: Connection) -> bool:
-    """Whether the server can say which server it is. Some databases with PostgreSQL's protocol lack the functions."""
+    """Probe for the system functions used here, which some PostgreSQL-compatible databases do not have."""
     try:
         with connection.begin_nested():
             connection.execute(text(_DURABLE_AND_WHERE))
@@ -219,11 +217,9 @@ def _knows_server(connection: Connection) -> bool:
 
 
 def _execute(connection: Connection, statement: str, values: Mapping[str, Any]) -> StatementResult:
-    """Run a statement with named values on a connection of SQLAlchemy."""
     return connection.execute(text(statement), dict(values))
 
 
 def _journal_error(error: SQLAlchemyError) -> JournalError:
-    """The JournalError for an error of SQLAlchemy, without the values of the statement."""
-    # Only the first line. The others contain the statement's values, and so would the cause in a traceback.
+    # Later lines would leak the statement's parameters. Callers raise this `from None` for the same reason.
     return JournalError(f"the journal's database: {str(error).splitlines()[0]}")

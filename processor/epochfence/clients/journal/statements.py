@@ -1,17 +1,17 @@
-"""The journal in SQL: the promises of `interfaces.py` as statements. A `Store` runs them.
+"""The SQL implementation of the journals in `interfaces.py`, shared by SQLite and PostgreSQL.
 
-SQLite and PostgreSQL both understand these statements. call_ids and keys are stored as bytes, because PostgreSQL's text
-has no NUL, and a collation could make two of them equal.
+A gateway records a start before it runs a tool, then the result (`answer`), and settles the entry once the processor
+has decided that result. Gateways with the same `runner` name share their starts, and `owner` identifies one of them.
+Call ids and keys are stored as bytes, because PostgreSQL text cannot contain NUL and a collation could treat distinct
+values as equal.
 
-Every transaction first locks the row of its owner. If a new process takes over the owner's name, it waits for the open
-transaction of the earlier one before it reads. Later transactions of the earlier process find another generation in the
-row and raise FencedError.
+Fencing: each gateway transaction first locks its owner's row. A process that takes over the name waits for that lock
+and increments the row's generation, so the old process's later transactions raise FencedError.
 
-A shared database may be replaced by a standby that lacks the last transactions. Then
-
-1. a running owner records its unsettled starts and their answers again;
-2. a start whose dispatch is older than the failover is recorded as one that may have run before, because another
-   gateway may have started it. This does not apply if the runner has only one owner.
+After a failover to a standby that may be missing recent commits:
+1. Each running owner rewrites its unsettled starts and their results.
+2. A start dispatched before the failover is reported as a possible duplicate, since another gateway may have run it.
+   This does not apply if the runner has only one owner.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -56,7 +56,7 @@ TABLES = (
 )
 
 _ERASE_ANSWER = "UPDATE epochfence_journal_starts SET payload = NULL, event_id = ''"
-"""An event_id may have the text of an error."""
+"""The event_id is erased too, because it may contain an error message."""
 ERASE_BODIES = (
     f"{_ERASE_ANSWER} WHERE settled_at_ms < :before_ms",
     "UPDATE epochfence_journal_done SET payload = NULL WHERE done_at_ms < :before_ms",
@@ -70,7 +70,7 @@ _ENTRY = (
 
 
 class StatementResult(Protocol):
-    """The result of a statement: a cursor of sqlite3, or a result of SQLAlchemy."""
+    """A sqlite3 cursor or a SQLAlchemy result."""
 
     @property
     def rowcount(self) -> int:
@@ -84,40 +84,38 @@ Execute = Callable[[str, Mapping[str, Any]], StatementResult]
 
 
 class Store(Protocol):
-    """Runs the statements."""
+    """The database behind a journal: `FileJournal` or `SqlJournal`."""
 
     @property
     def losses(self) -> int:
-        """How often, since it was opened, the store was replaced by one that may lack the last transactions."""
+        """The number of failovers since opening that may have lost commits."""
 
     @property
     def in_doubt_before_ms(self) -> int:
-        """The time of the last such replacement, by any process. 0 if there was none."""
+        """When any process last detected such a failover, or 0."""
 
     def run(self, work: Callable[[Execute], Value]) -> Value:
-        """Run `work` in a transaction.
+        """Run `work` in a transaction, and return its result once the commit is durable. Roll back if it raises.
 
-        Returns its result when its statements are durable. If it raises, they are undone.
-
-        `work` may run again, also after its commit, if it is not known whether the commit succeeded.
+        `work` must be idempotent: it is retried if the outcome of the commit is unknown.
         """
 
 
 class SqlStartJournal:
-    """The starts of one runner, for one of its gateways (`owner`). Making it fences the owner's earlier process."""
+    """One gateway's journal of tool starts. Creating it fences any earlier process with the same `owner`."""
 
     def __init__(self, store: Store, topic_id: str, runner: str, owner: str) -> None:
         self._store = store
         self._own = {"topic_id": topic_id, "runner": _name("runner", runner), "owner": _name("owner", owner)}
         self._positions = Numbers(topic_id, f"starts/{len(runner)}/{runner}/{owner}")
         self._owed: dict[tuple[str, FenceToken], tuple[Start, RecordedAnswer | None]] = {}
-        """Unsettled starts and their answers. They are recorded again after a loss."""
+        """Unsettled starts and their results, kept in memory so that they can be rewritten after a failover."""
         self._generation: int = store.run(self._take_over)
         self._losses = store.losses
         self._in_doubt_before_ms = store.in_doubt_before_ms
 
     def _take_over(self, execute: Execute) -> int:
-        """Raise the generation in the owner's row, and return it."""
+        """Increment the owner's generation and return it."""
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, 0) ON CONFLICT DO NOTHING",
@@ -129,15 +127,15 @@ class SqlStartJournal:
         return int(rows[0][0])
 
     def positions(self) -> dict[int, int]:
-        """Partition -> offset where the reading begins after a restart."""
+        """Return the offset at which to resume each partition after a restart."""
         return self._store.run(self._positions.read)
 
     def move(self, next_offsets: Mapping[int, int]) -> None:
-        """Replace the positions of these partitions."""
+        """Save new offsets for these partitions."""
         self._run(lambda execute: self._positions.write(execute, next_offsets))
 
     def unsettled(self) -> list[Entry]:
-        """The owner's entries whose decisions were not read yet."""
+        """Return this owner's unsettled entries."""
 
         def read(execute: Execute) -> list[Entry]:
             rows = execute(f"{_ENTRY} WHERE {_OWN} AND owner = :owner AND settled_at_ms IS NULL", self._own)
@@ -148,11 +146,9 @@ class SqlStartJournal:
         return entries
 
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
-        """Record starts, at most one for each call and token.
+        """Record starts, at most one per call and token. Return None for each new one, else the existing entry.
 
-        Returns None for a recorded start, else the existing entry.
-
-        A start from before a failover is recorded and also returned, because the journal may have lost an earlier one.
+        A start dispatched before a failover is both recorded and returned, because an earlier one may have been lost.
         """
         tries = 0
 
@@ -160,7 +156,7 @@ class SqlStartJournal:
             nonlocal tries
             tries += 1
             existing: dict[int, Entry | None] = {}
-            # All gateways record in the same order, so that two of them do not wait for each other.
+            # Insert in (call_id, token) order to avoid deadlocks between gateways.
             for number in sorted(range(len(starts)), key=lambda number: starts[number][:2]):
                 existing[number] = self._begin(execute, starts[number], tries > 1)
             return [existing[number] for number in range(len(starts))]
@@ -172,13 +168,13 @@ class SqlStartJournal:
         return entries
 
     def _begin(self, execute: Execute, start: Start, again: bool) -> Entry | None:
-        """Record one start, and return what `begin` returns for it. `again`: this transaction has run before."""
+        """Record one start. See `begin` for the return value."""
         while not self._insert(execute, start):
             # Its owner may have deleted the entry between the two statements. Then the insert is retried.
             for row in execute(f"{_ENTRY} WHERE {_TOKEN}", self._values(start)).fetchall():
                 entry = _entry(row)
                 if again and (entry.start.execution_id, entry.owner) == (start.execution_id, self._own["owner"]):
-                    return None  # the last try was committed without an answer
+                    return None  # the previous attempt committed, but its acknowledgement was lost
                 return entry
         if (start.released_at_ms or 0) < self._in_doubt_before_ms:
             return Entry(start, self._own["owner"], None)
@@ -194,7 +190,7 @@ class SqlStartJournal:
         return bool(execute(insert, {**self._values(start), "execution_id": start.execution_id}).rowcount)
 
     def begin_again(self, start: Start) -> None:
-        """Give the owner's unanswered entry with this token a new execution_id. Raises UsageError if there is none."""
+        """Assign a new execution_id to this owner's entry. Raises UsageError if it is missing or has a result."""
 
         def record(execute: Execute) -> None:
             updated = execute(
@@ -209,11 +205,11 @@ class SqlStartJournal:
         self._owed[_key(start)] = start, None
 
     def answer(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> None:
-        """Record answers to the owner's starts. Raises UsageError if the owner has not recorded a start."""
+        """Record results. Raises UsageError for a start that this owner did not record."""
 
         def record(execute: Execute) -> None:
             for start, answer in answers:
-                # After a loss, another owner may have recorded the start. This owner still sends its answer.
+                # After a lossy failover the row may belong to another owner, but this one still sends its result.
                 if not self._answer(execute, start, answer) and not self._owes(start):
                     raise UsageError(f"call {start.call_id!r}: execution {start.execution_id} was not started here")
 
@@ -221,12 +217,11 @@ class SqlStartJournal:
         self._owed |= {_key(start): (start, answer) for start, answer in answers}
 
     def _owes(self, start: Start) -> bool:
-        """Whether this process knows the start as its own and unsettled."""
         owed = self._owed.get(_key(start))
         return owed is not None and owed[0].execution_id == start.execution_id
 
     def _answer(self, execute: Execute, start: Start, answer: RecordedAnswer) -> bool:
-        """Store the answer in the row of the start. Returns False if the owner has no such row."""
+        """Write the result to the start's row. Return False if this owner has no such row."""
         updated = execute(
             "UPDATE epochfence_journal_starts SET event_id = :event_id, outcome = :outcome, payload = :payload "
             f"WHERE {_TOKEN} AND owner = :owner AND execution_id = :execution_id",
@@ -241,10 +236,7 @@ class SqlStartJournal:
         return bool(updated.rowcount)
 
     def settle(self, starts: Sequence[Start], now_ms: int) -> None:
-        """Mark starts as settled, because the decisions about their answers were read.
-
-        A second start is still refused.
-        """
+        """Mark starts whose results have been decided. Their entries still block duplicate starts."""
 
         def record(execute: Execute) -> None:
             for start in starts:
@@ -259,12 +251,12 @@ class SqlStartJournal:
             self._owed.pop(_key(start), None)
 
     def erase(self, entries: Sequence[Start]) -> None:
-        """Drop the answers of these settled starts, because they may have personal data. The starts stay."""
+        """Erase the results of these settled starts, which may contain personal data. The entries remain."""
         statement = f"{_ERASE_ANSWER} WHERE {_TOKEN} AND owner = :owner AND settled_at_ms IS NOT NULL"
         self._run(lambda execute: [execute(statement, self._values(start)) for start in entries])
 
     def forget(self, settled_before_ms: int) -> int:
-        """Delete the owner's entries that were settled before this time. Returns their number."""
+        """Delete this owner's entries settled before this time, and return the count."""
         statement = (
             f"DELETE FROM epochfence_journal_starts WHERE {_OWN} AND owner = :owner AND settled_at_ms < :before_ms"
         )
@@ -290,7 +282,7 @@ class SqlStartJournal:
         return value
 
     def _record_again(self, execute: Execute) -> None:
-        """After a failover that may have lost writes, record the owner and its unsettled work again."""
+        """Rewrite the owner's row and its unsettled starts, which the new server may be missing."""
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, :generation) ON CONFLICT (topic_id, runner, owner) "
@@ -323,13 +315,12 @@ class SqlStartJournal:
             )
 
     def _values(self, start: Start) -> dict[str, Any]:
-        """The named values by which a statement finds the row of a start: those of `_TOKEN`, and the owner."""
         incarnation, epoch = start.token
         return {**self._own, "call_id": start.call_id.encode(), "incarnation": incarnation, "epoch": epoch}
 
 
 class SqlDoneJournal:
-    """The compensation keys that are done. All compensators of a topic share them, but each has its own positions."""
+    """Completed undos by compensation key. All compensators of a topic share them, but not their positions."""
 
     def __init__(self, store: Store, topic_id: str, name: str) -> None:
         self._store = store
@@ -337,23 +328,23 @@ class SqlDoneJournal:
         self._positions = Numbers(topic_id, f"done/{_name('name', name)}")
 
     def positions(self) -> dict[int, int]:
-        """Partition -> offset where the reading begins after a restart."""
+        """Return the offset at which to resume each partition after a restart."""
         return self._store.run(self._positions.read)
 
     def move(self, next_offsets: Mapping[int, int]) -> None:
-        """Replace the positions of these partitions."""
+        """Save new offsets for these partitions."""
         self._store.run(lambda execute: self._positions.write(execute, next_offsets))
 
     def done(self, keys: Sequence[str]) -> list[Done | None]:
-        """For each key its entry, or None if it is not done."""
+        """Return each key's entry, or None if its undo has not completed."""
         return self._store.run(lambda execute: [self._read_done(execute, key) for key in keys])
 
     def finish(self, done: Sequence[Done], now_ms: int) -> list[Done]:
-        """Record keys as done. Returns for each key the first entry, which may be of another execution."""
+        """Record completed undos, and return the stored entry for each key. The first write wins."""
 
         def record(execute: Execute) -> list[Done]:
             first_of_key: dict[str, Done] = {}
-            for entry in sorted(done, key=lambda entry: entry.key):  # in a fixed order, as in `begin`
+            for entry in sorted(done, key=lambda entry: entry.key):  # a fixed order avoids deadlocks
                 execute(
                     "INSERT INTO epochfence_journal_done (topic_id, key, execution_id, payload, done_at_ms) "
                     "VALUES (:topic_id, :key, :execution_id, :payload, :now_ms) ON CONFLICT DO NOTHING",
@@ -373,19 +364,18 @@ class SqlDoneJournal:
         return self._store.run(record)
 
     def forget(self, done_before_ms: int) -> int:
-        """Delete the keys that were done before this time. Returns their number."""
+        """Delete entries completed before this time, and return the count."""
         statement = "DELETE FROM epochfence_journal_done WHERE topic_id = :topic_id AND done_at_ms < :before_ms"
         before = {"topic_id": self._topic_id, "before_ms": done_before_ms}
         return self._store.run(lambda execute: execute(statement, before).rowcount)
 
     def erase(self, entries: Sequence[str]) -> None:
-        """Drop the payloads of these keys, because they may have personal data. The keys stay done."""
+        """Erase the payloads of these keys, which may contain personal data. The entries remain."""
         statement = "UPDATE epochfence_journal_done SET payload = NULL WHERE topic_id = :topic_id AND key = :key"
         values = [{"topic_id": self._topic_id, "key": key.encode()} for key in sorted(entries)]
         self._store.run(lambda execute: [execute(statement, of_key) for of_key in values])
 
     def _read_done(self, execute: Execute, key: str) -> Done | None:
-        """The entry of a key, or None if the key is not done."""
         rows = execute(
             "SELECT execution_id, payload FROM epochfence_journal_done WHERE topic_id = :topic_id AND key = :key",
             {"topic_id": self._topic_id, "key": key.encode()},
@@ -396,13 +386,12 @@ class SqlDoneJournal:
 
 
 class Numbers:
-    """Numbers that survive the process, each with a numeric key. They store a reader's next offsets."""
+    """A reader's persistent map of partition to next offset. `sql.py` also stores the server identity in one."""
 
     def __init__(self, topic_id: str, reader: str) -> None:
         self._reader = {"topic_id": topic_id, "reader": reader}
 
     def read(self, execute: Execute) -> dict[int, int]:
-        """The stored numbers by their keys: for a reader, partition -> next offset."""
         rows = execute(
             "SELECT partition_number, next_offset FROM epochfence_journal_positions "
             "WHERE topic_id = :topic_id AND reader = :reader",
@@ -411,7 +400,6 @@ class Numbers:
         return dict(rows.fetchall())
 
     def write(self, execute: Execute, next_offsets: Mapping[int, int]) -> None:
-        """Store these numbers in place of those with the same keys."""
         for number, next_offset in sorted(next_offsets.items()):
             execute(
                 "INSERT INTO epochfence_journal_positions (topic_id, reader, partition_number, next_offset) "
@@ -422,12 +410,10 @@ class Numbers:
 
 
 def _key(start: Start) -> tuple[str, FenceToken]:
-    """The call_id and the token, which identify a start."""
     return start.call_id, start.token
 
 
 def _entry(row: Sequence[Any]) -> Entry:
-    """The entry in a row of the statement `_ENTRY`."""
     call_id, incarnation, epoch, execution_id, owner, event_id, outcome, payload = row
     start = Start(bytes(call_id).decode(), FenceToken(incarnation, epoch), execution_id)
     answer = None
@@ -437,14 +423,13 @@ def _entry(row: Sequence[Any]) -> Entry:
 
 
 def _bytes(value: Any) -> bytes | None:
-    """A binary column as bytes, or None. Some drivers give a memoryview."""
+    """Convert a binary column, which some drivers return as a memoryview."""
     if value is None:
         return None
     return bytes(value)
 
 
 def _name(what: str, name: str) -> str:
-    """Return the name if the database can store it. Raises UsageError, which calls it `what`."""
     if not name or "\0" in name:
         raise UsageError(f"the {what} of a journal is empty, or has a NUL in it")
     return name

@@ -1,4 +1,8 @@
-"""The watches of a connection, and the decisions that they have not returned yet."""
+"""Per-call subscriptions to the processor's decisions.
+
+A connection passes incoming decisions to its `WatchRegistry`, which routes them by record key (the encoded call id).
+Each `CallWatch` buffers them until its owner calls `next`.
+"""
 
 import asyncio
 from collections import deque
@@ -19,7 +23,7 @@ class Watches:
         self._failure: Exception | None = None
 
     def watch(self, call_id: str) -> "CallWatch":
-        """A new watch. It gets the decisions that are delivered from now on."""
+        """Subscribe to the call's future decisions."""
         watch = CallWatch(self, key_of(call_id))
         self._of_key.setdefault(watch.key, []).append(watch)
         if self._failure is not None:
@@ -27,23 +31,20 @@ class Watches:
         return watch
 
     def wants(self, key: bytes | None) -> bool:
-        """Whether the call with this key is watched."""
         return key in self._of_key
 
     def deliver(self, key: bytes | None, decision: CommittedDecision) -> None:
-        """Give a decision to the watches of its call."""
         for watch in self._of_key.get(key or b"", ()):
             watch.take(decision)
 
     def fail(self, error: Exception) -> None:
-        """End all watches with an error, also later ones."""
+        """Fail all current and future watches with this error."""
         self._failure = self._failure or error
         for watches in self._of_key.values():
             for watch in watches:
                 watch.fail(error)
 
     def end(self, watch: "CallWatch") -> None:
-        """Forget a watch."""
         watches = self._of_key.get(watch.key, [])
         if watch in watches:
             watches.remove(watch)
@@ -52,7 +53,7 @@ class Watches:
 
 
 class CallWatch:
-    """The committed decisions of one call since the watch began. As a context manager it ends with the block."""
+    """A subscription to one call's committed decisions. As a context manager, it unsubscribes on exit."""
 
     def __init__(self, watches: Watches, key: bytes) -> None:
         self.key = key
@@ -60,7 +61,7 @@ class CallWatch:
         self._untaken: deque[CommittedDecision] = deque()
         self._failure: Exception | None = None
         self._waiting: list[asyncio.Future[None]] = []
-        """An asyncio.Event would take a twentieth of the time of a call."""
+        """Bare futures, because an asyncio.Event would cost about 5% of a call's time."""
 
     def __enter__(self) -> "CallWatch":
         return self
@@ -70,14 +71,11 @@ class CallWatch:
 
     @property
     def would_wait(self) -> bool:
-        """Whether `next` has neither a decision nor an error now."""
+        """Whether `next` would block."""
         return not self._untaken and self._failure is None
 
     async def next(self) -> CommittedDecision:
-        """Wait for the next decision about the call.
-
-        After the last one, this raises the error that has ended the watch.
-        """
+        """Wait for the next decision. A failed watch raises its error once the buffer is empty."""
         while not self._untaken:
             if self._failure is not None:
                 raise self._failure
@@ -90,7 +88,7 @@ class CallWatch:
         return self._untaken.popleft()
 
     def take(self, decision: CommittedDecision) -> None:
-        """Add a decision."""
+        """Buffer a decision, or fail the watch if the buffer is full."""
         if len(self._untaken) >= _UNTAKEN_MAX:
             self.fail(ClusterError(f"more than {_UNTAKEN_MAX:,} decisions about one call wait to be looked at"))
         if self._failure is None:  # after an error a decision may be missing
@@ -98,12 +96,11 @@ class CallWatch:
             self._wake()
 
     def fail(self, error: Exception) -> None:
-        """Raise this error when all decisions are taken."""
+        """Make `next` raise this error after the buffered decisions."""
         self._failure = self._failure or error
         self._wake()
 
     def _wake(self) -> None:
-        """Wake each task that waits in `next`."""
         for changed in self._waiting:
             if not changed.done():
                 changed.set_result(None)

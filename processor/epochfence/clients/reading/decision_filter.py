@@ -1,4 +1,9 @@
-"""The filter by which a reader selects the decisions that it wants."""
+"""Selects decisions by field value, for the `Decisions` reader.
+
+A decision is the processor's verdict on one event. It may carry a dispatch, an instruction to run a tool or its undo.
+`orphaned_effect` marks a rejected result that may have had a side effect, and `unsettled` a call for which such an
+effect has yet to be undone.
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -12,7 +17,7 @@ from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 class DecisionFilter:
     """All given conditions must hold: `DecisionFilter(verdicts={Verdict.COMMIT})`. None allows every value.
 
-    `dispatched_tools` selects decisions that release a dispatch, because other decisions do not name a tool. Only
+    `dispatched_tools` selects decisions that carry a dispatch, because other decisions do not name a tool. Only
     decisions about calls are selected, and none about ledgers.
 
     Example:
@@ -36,7 +41,7 @@ class DecisionFilter:
     orphaned_effect: bool | None = None
 
     def fits(self, decision: Decision) -> bool:
-        """Whether the filter selects the decision."""
+        """Return whether the decision matches the filter."""
         tool = None
         if decision.dispatch is not None:
             tool = decision.dispatch.tool

@@ -1,4 +1,8 @@
-"""`Decisions` reads committed decisions, or applies each of them exactly once to a database."""
+"""`Decisions` streams the processor's committed decisions, or applies each exactly once to a SQL database.
+
+A view is a named consumer whose offsets are stored in the user's database, in the same transaction as its handler's
+writes. `sql_view.py` implements that transaction, and this module feeds it.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
@@ -28,13 +32,13 @@ BATCH_MAX = 500
 
 
 class SharedBatches(Protocol):
-    """Decisions of the partitions that a Kafka group has assigned to this process."""
+    """Reads decisions from the partitions that a consumer group has assigned to this process."""
 
     async def next(self) -> Batch:
-        """Return the new decisions after a tenth of a second at most. Raises ClusterError or LogError."""
+        """Poll for up to 100 ms. Raises ClusterError or LogError."""
 
     async def read_from_positions(self) -> None:
-        """Ask again where each partition begins, and read from there."""
+        """Reload the stored offsets and resume from them."""
 
     async def close(self) -> None:
         """Leave the group."""
@@ -42,14 +46,14 @@ class SharedBatches(Protocol):
 
 @runtime_checkable
 class SharesReading(Protocol):
-    """A connection that can share the reading with other processes."""
+    """A connection that supports consumer groups."""
 
     def share(self, group: str, positions_of: Callable[[Sequence[int]], Mapping[int, int]]) -> SharedBatches:
-        """Join a group of readers that share the partitions. `positions_of` says where each partition begins."""
+        """Join a consumer group. `positions_of` returns the start offsets for the assigned partitions."""
 
 
 class Decisions:
-    """The committed decisions of a connection's topic that are `wanted`.
+    """Reads the committed decisions that match the filter `wanted`.
 
     In a program without an event loop, use `epochfence.clients.blocking.Decisions`, or
     `epochfence.clients.reading.listing.list_decisions` to read only.
@@ -76,11 +80,11 @@ class Decisions:
     async def read(
         self, start: Mapping[int, int] | None = None, *, follow: bool = True
     ) -> AsyncIterator[CommittedDecision]:
-        """Yield the decisions from the offsets in `start` on. Each partition keeps the order of `seq`.
+        """Yield matching decisions from the offsets in `start`, in `seq` order within each partition.
 
-        The default for a partition is its beginning. With `follow` this does not end, otherwise it ends with the
-        decisions that are committed when it begins. Raises ClusterError if the cluster refuses, and LogError if
-        decisions are missing or cannot be read.
+        Partitions not in `start` are read from the beginning. With `follow=False`, stop after the decisions that were
+        committed when reading started. Raises ClusterError if the cluster rejects the read, and LogError if decisions
+        are missing or unreadable.
         """
         async with _reading(self._connection, start or {}) as batches:
             async for batch in batches:
@@ -93,23 +97,22 @@ class Decisions:
     async def apply(
         self, engine: "Engine", handler: "Handler", *, view: str, follow: bool = True, shared: bool = False
     ) -> None:
-        """Call `handler(connection, decision)` and commit its writes exactly once for each wanted decision.
+        """Call `handler(connection, decision)` for each matching decision, and commit its writes exactly once.
 
-        - `view`: the name of the position in the database. The reading begins there. Up to 500 decisions of a partition
-          and the new position are one transaction.
-        - `handler`: runs in a thread. It writes over the given connection and must not commit. Effects in other places
-          may happen again.
-        - `follow`: if False, return when all decisions are applied that were committed at the begin.
-        - `shared`: several processes with the same view share the partitions by a Kafka group (`<prefix>view.<view>`).
-          It needs `follow`, and the group's session timeout is `session_timeout_ms`. Without `shared`, several
-          processes are correct too, but each reads everything.
+        - `view`: the name under which the offsets are stored. One transaction covers up to 500 decisions of a partition
+          and the new offset.
+        - `handler`: runs in a thread. It must write through the given connection and must not commit. Side effects
+          elsewhere may be repeated.
+        - `follow`: if False, return after applying the decisions that were committed at the start.
+        - `shared`: split the partitions among processes with the consumer group `<prefix>view.<view>`, which uses
+          `session_timeout_ms`. Requires `follow`. Without it, concurrent processes are still safe, but each reads
+          everything.
 
-        If this is cancelled, it ends after the open transaction. Raises:
-
-        - the errors of the handler and the database
-        - LogError if the view's topic was created again, or decisions are missing
-        - UsageError if the view has no name, the engine is in AUTOCOMMIT, or `shared` is used without `follow`
-        - ClusterError if the cluster refuses
+        Cancellation waits for the open transaction. Raises:
+        - errors from the handler or the database
+        - LogError if the topic was recreated or decisions are missing
+        - UsageError if `view` is empty, the engine is in AUTOCOMMIT, or `shared` is used without `follow`
+        - ClusterError if the cluster rejects the read
         """
         from epochfence.clients.reading.sql_view import ViewPositions
 
@@ -129,7 +132,7 @@ class Decisions:
             raise LogError(f"{error}. {stored_view.describe_positions()}") from None
 
     async def _apply_all(self, view: "ViewPositions", follow: bool) -> None:
-        """Apply the decisions of all partitions, from the positions in the database on."""
+        """Apply the decisions of all partitions, starting at the stored offsets."""
         numbers = range(self._connection.partition_count)
         while True:
             positions = await _in_thread_to_the_end(view.positions, numbers)
@@ -141,7 +144,7 @@ class Decisions:
                         return
 
     async def _apply_shared(self, view: "ViewPositions", reading: SharedBatches) -> None:
-        """Apply the decisions of the partitions that the group gives to this process, without end."""
+        """Apply the decisions of the assigned partitions until cancelled."""
         try:
             while True:
                 batch = await reading.next()
@@ -153,7 +156,6 @@ class Decisions:
 
 @asynccontextmanager
 async def _reading(connection: Connection, start: Mapping[int, int]) -> AsyncIterator[AsyncIterator[Batch]]:
-    """The batches of a connection from `start` on. Its reading is closed at the end of the block."""
     batches = connection.read(start)
     try:
         yield batches
@@ -164,7 +166,7 @@ async def _reading(connection: Connection, start: Mapping[int, int]) -> AsyncIte
 
 
 def _apply_batch(view: "ViewPositions", batch: Batch) -> bool:
-    """Apply a batch. Returns False if the view has another position than the batch."""
+    """Apply a batch. Return False if another process has moved a stored offset."""
     of_partition: dict[int, list[CommittedDecision]] = {}
     for committed in batch.decisions:
         of_partition.setdefault(committed.partition, []).append(committed)
@@ -178,10 +180,7 @@ def _apply_batch(view: "ViewPositions", batch: Batch) -> bool:
 async def _in_thread_to_the_end(
     work: Callable[Parameters, Value], *args: Parameters.args, **named: Parameters.kwargs
 ) -> Value:
-    """Run a function in a thread.
-
-    If this is cancelled, it still waits, so that a transaction ends before its caller.
-    """
+    """Run a function in a thread, and wait for it even if cancelled, so that no transaction outlives its caller."""
     task = asyncio.ensure_future(in_thread(work, *args, **named))
     try:
         return await asyncio.shield(task)

@@ -1,7 +1,7 @@
-"""Reads the epoch table: the newest committed record of each call.
+"""Reads the epoch table, a compacted topic with the latest record of each call.
 
-The table is a cache of the decisions and may be a second older. Use it to look at calls. To act on a call, read the
-decisions.
+The table is derived from the decisions and may lag them by a second. Use it to inspect calls, but read the decisions
+before acting on one. Besides calls, it holds each partition's checkpoint and the ledgers (lists that clients share).
 """
 
 from collections import Counter
@@ -26,24 +26,23 @@ Value = TypeVar("Value")
 
 
 class Standing(NamedTuple):
-    """The status of a call, and whether it is unsettled."""
+    """The fields by which calls are counted. `unsettled` means that a late effect has yet to be undone."""
 
     status: Status
     unsettled: bool
 
 
 class CallInTable(NamedTuple):
-    """A call's record and its partition."""
-
     partition: int
     record: CallRecord
 
 
 @dataclass
 class TablePartition:
-    """One partition of the table, at the time of the reading.
+    """A snapshot of one partition of the table.
 
-    The wanted records are kept as bytes and decoded one at a time. Of the others only the `Standing` is kept.
+    To save memory, records selected by the reader's predicate stay encoded until iterated, and the rest are reduced to
+    a `StatusKey`.
     """
 
     number: int
@@ -52,25 +51,24 @@ class TablePartition:
     checkpoint: Checkpoint | None = None
     """The table's checkpoint. None if nothing was decided yet, or if the table is being rebuilt."""
     _values: dict[bytes, bytes | Standing] = field(default_factory=dict, repr=False)
-    """Key of a call -> its record if it is wanted, else its standing. In the order of the last changes."""
+    """Ordered by last update."""
 
     def calls(self) -> Iterator[CallRecord]:
-        """The wanted records, in the order of their last changes. Raises LogError if one is damaged."""
+        """Yield the selected records, least recently updated first. Raises LogError if one is corrupt."""
         for key, value in self._values.items():
             if isinstance(value, bytes):
                 yield self._record(key, value)
 
     def others(self) -> Counter[Standing]:
-        """The standings of the other records."""
         return Counter(value for value in self._values.values() if not isinstance(value, bytes))
 
     @property
     def has_calls(self) -> bool:
-        """Whether the partition has any call, wanted or not."""
+        """Whether the partition has any call, selected or not."""
         return bool(self._values)
 
     def take(self, record: CommittedRecord, wanted: Callable[[CallRecord], bool] | None) -> None:
-        """Add the next record of the topic. It replaces the earlier record with its key."""
+        """Apply the topic's next record, which replaces or deletes the value for its key."""
         key = record.key or b""
         value = record.value
         if key == CHECKPOINT_KEY:
@@ -78,7 +76,8 @@ class TablePartition:
             return
         if is_ledger_row(key):
             return
-        self._values.pop(key, None)  # so that the new record is the last
+        # Remove the key first, so that reinserting it moves it to the end.
+        self._values.pop(key, None)
         if value is not None:
             if wanted is None:
                 self._values[key] = value
@@ -86,18 +85,15 @@ class TablePartition:
                 self._values[key] = self._to_keep(key, value, wanted)
 
     def _to_keep(self, key: bytes, value: bytes, wanted: Callable[[CallRecord], bool]) -> bytes | Standing:
-        """The bytes of a wanted record. Of any other record only its standing."""
         record = self._record(key, value)
         if wanted(record):
             return value
         return standing_of(record)
 
     def _record(self, key: bytes, value: bytes) -> CallRecord:
-        """Decode the record of a call. Raises LogError if it is damaged."""
         return self._decode(key, value, self.decoder.record)
 
     def _decode(self, key: bytes, value: bytes, decode: Callable[[bytes | None], Value]) -> Value:
-        """Decode a value of the table with `decode`. Raises LogError, which names the key, if it is damaged."""
         try:
             return decode(value)
         except DecodeError as error:
@@ -114,7 +110,6 @@ def _standing(status: Status, unsettled: bool) -> Standing:
 
 
 def standing_of(record: CallRecord) -> Standing:
-    """The status of a call, and whether it is unsettled."""
     return _standing(record.status, record.unsettled)
 
 
@@ -125,11 +120,10 @@ def read_table(
     wanted: Callable[[CallRecord], bool] | None = None,
     notify: Callable[[str], None] = lambda line: None,
 ) -> Iterator[TablePartition]:
-    """Read the table, one partition after the other.
+    """Yield the table one partition at a time, selecting the records that match `predicate` (default: all).
 
-    Only one partition is in memory, with the records that are `wanted` (None: all). `notify` gets a line for a user
-    when this waits. Raises UsageError if the topic is missing, ClusterError if the cluster does not answer, and
-    LogError if a record cannot be read.
+    `notify` receives a status message when the read has to wait. Raises UsageError if the topic is missing,
+    ClusterError if the cluster does not respond, and LogError if a record is unreadable.
     """
     with open_topic(settings, bootstrap, EPOCH_TABLE, notify=notify) as log:
         decoder = OutputDecoder(log.lookup)
@@ -143,10 +137,7 @@ def read_table(
 def read_call(
     settings: Settings, bootstrap: str, call_id: str, *, notify: Callable[[str], None] = lambda line: None
 ) -> CallInTable | None:
-    """One call's record, or None. Only the call's partition is read.
-
-    Raises the errors of `read_table`.
-    """
+    """Find a call's record by reading only its partition. Raises the same errors as `read_table`."""
     key = key_of(call_id)
     with open_topic(settings, bootstrap, EPOCH_TABLE, notify=notify) as log:
         number = partition_of(key, log.partition_count)

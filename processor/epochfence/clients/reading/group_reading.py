@@ -1,8 +1,8 @@
-"""Reads decisions in a Kafka group, so that several processes share the partitions.
+"""Reads decisions in a Kafka consumer group, so that several processes share the partitions.
 
-The group assigns the partitions. The position of each partition comes from the caller, and the group's own offsets are
-not used. A rebalance may take a partition away while its decisions are being processed, and another process reads them
-again. So the caller must store the position together with its results, as `sql_view.py` does.
+The group only assigns partitions. Offsets come from the caller. A rebalance can redeliver decisions that are still
+being processed, so the caller must store its offsets atomically with its results, as `sql_view.py` does. Only sealed
+decisions are returned: those followed by the checkpoint that ends their transaction.
 """
 
 import asyncio
@@ -27,12 +27,11 @@ _ASK_AGAIN_S = 0.2
 _LEAST_S = 0.5
 
 PositionsOf = Callable[[Sequence[int]], Mapping[int, int]]
-"""Partitions -> offsets where their reading begins. The default is the beginning. It is called in the reader's
-thread."""
+"""Returns start offsets for partitions. Omitted ones start at the beginning. Called in the consumer's thread."""
 
 
 class SharedReading(CommittedReading):
-    """A member of a group. Only one task at a time may call `next`. It also raises the errors of `positions_of`."""
+    """A group member. `next` must not be called concurrently, and re-raises errors from `load_offsets`."""
 
     def __init__(
         self, config: Mapping[str, object], topic: str, positions_of: PositionsOf, decoder: OutputDecoder
@@ -42,32 +41,29 @@ class SharedReading(CommittedReading):
         self._positions_of = positions_of
         self._sealed = SealedRecords(topic, decoder)
         self._failure: BaseException | None = None
-        # With eager rebalancing, each rebalance takes all partitions away, and the positions are read again. They are
-        # in a database, so nothing is lost.
+        # An eager rebalance revokes all partitions, so every assignment reloads all offsets from the caller.
         self._consumer.subscribe([topic], on_assign=self._begin_at_positions, on_revoke=self._give_up_partitions)
 
     async def next(self) -> Batch:
-        """Return the new decisions after a tenth of a second at most.
+        """Poll for up to 100 ms. `caught_up` is always False, because other members' progress is unknown.
 
-        `caught_up` is always False, because others read too.
-
-        Raises ClusterError if the cluster refuses, and LogError if decisions are missing or cannot be read.
+        Raises ClusterError if the cluster rejects the read, and LogError if decisions are missing or unreadable.
         """
         fetched = await self.fetch()
         decisions = [decision_of(self._topic, record, self._decoder) for record in fetched.records]
         return Batch(decisions, fetched.next_offsets, caught_up=False)
 
     async def read_from_positions(self) -> None:
-        """Ask again where each partition of this member begins, and read from there."""
-        self._ahead = None  # it has read on from the old positions
+        """Reload the offsets of the assigned partitions and resume from them."""
+        # Discard what was prefetched from the old offsets.
+        self._ahead = None
         await asyncio.get_running_loop().run_in_executor(self._thread, self._begin_again)
 
     def _begin_again(self) -> None:
-        """Read the partitions that this member has now from the caller's positions on. Runs in the reader's thread."""
         self._begin_at_positions(self._consumer, self._consumer.assignment())
 
     def _begin_at_positions(self, consumer: LastingConsumer, partitions: list[TopicPartition]) -> None:
-        """Read these partitions from the caller's positions on. An error is kept for the next fetch."""
+        """Start these partitions at the caller's offsets. Any error is raised by the next fetch."""
         try:
             numbers = sorted(partition.partition for partition in partitions)
             begin = self._positions_of(numbers)
@@ -80,15 +76,15 @@ class SharedReading(CommittedReading):
                 consumer.assign([])  # otherwise librdkafka reads from the group's offsets, which are not used
 
     def _start_before(self, consumer: LastingConsumer, number: int, offset: int) -> TopicPartition:
-        """Where to begin a partition, so that the reader sees the checkpoint before `offset`."""
+        """Return a position early enough to include the checkpoint before `offset`."""
         if offset <= 0:
             return TopicPartition(self._topic, number, OFFSET_BEGINNING)
         first = self._first_offset(consumer, number)
-        # If the record at the offset is deleted, the offset is still requested. The error then reaches the view.
+        # A deleted offset is still requested, so that the caller gets an error instead of a silent gap.
         return TopicPartition(self._topic, number, look_back_from(offset, first))
 
     def _first_offset(self, consumer: LastingConsumer, number: int) -> int:
-        """The first offset of a partition. If the partition has no leader, another one is elected soon."""
+        """Fetch the partition's low watermark, retrying during leader elections."""
         deadline = time.monotonic() + ANSWER_TIMEOUT_S
         while True:
             left_s = max(_LEAST_S, deadline - time.monotonic())
@@ -100,15 +96,14 @@ class SharedReading(CommittedReading):
                 time.sleep(_ASK_AGAIN_S)
 
     def _give_up_partitions(self, consumer: LastingConsumer, _partitions: list[TopicPartition]) -> None:
-        """Stop reading all partitions. librdkafka calls this at the begin of a rebalance."""
         consumer.unassign()
 
     def _fetch(self) -> Fetched:
-        """The next records that a checkpoint has sealed. Raises the error of a rebalance, if there was one."""
+        """Fetch the next sealed records, or raise the error from a failed assignment."""
         fetched = super()._fetch()
         if self._failure is not None:
             raise self._failure
-        # This is not in `next`, because the next fetch may already have other partitions.
+        # Filter here instead of in `next`: by then, a prefetch may have changed the assignment.
         sealed = self._sealed.of(fetched)
         self.pause(self._sealed.to_pause(partition.partition for partition in self._consumer.assignment()))
         return Fetched(sealed.records, sealed.next_offsets, fetched.at_end)

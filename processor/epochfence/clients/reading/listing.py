@@ -1,7 +1,7 @@
-"""Lists committed decisions for `epochfence decisions`, without an event loop.
+"""A synchronous, resumable reader of committed decisions, used by `epochfence decisions`.
 
-A client may act only on a committed decision that it has read. So the topic `decisions` is the outbox: only a
-committed decision releases a send.
+A decision is the processor's verdict on one event, numbered by `seq` within its partition. Most are about tool calls.
+The rest are about ledgers, the append-only lists that clients share through the log.
 """
 
 import re
@@ -19,10 +19,7 @@ from epochfence.wire.routing import key_of, partition_of
 
 
 class ReaderPosition:
-    """How far a reader has come: for each partition the offset after the last record that it has read.
-
-    Its text is `0:15,1:9`. Raises UsageError for another text.
-    """
+    """The next offset to read in each partition, written as `0:15,1:9`. Raises UsageError for invalid text."""
 
     def __init__(self, text: str | None = None) -> None:
         if text is not None and not re.fullmatch(r"[0-9]{1,5}:[0-9]{1,19}(,[0-9]{1,5}:[0-9]{1,19})*", text):
@@ -33,7 +30,7 @@ class ReaderPosition:
         return ",".join(f"{number}:{offset}" for number, offset in sorted(self.offsets.items()))
 
     def resume(self, log: CommittedTopic, spans: dict[int, Span]) -> None:
-        """Let the spans begin at this position. A partition that the position lacks begins where its span does."""
+        """Adjust the offset ranges in `spans` to resume here. Partitions without an offset keep their start."""
         for number, offset in self.offsets.items():
             if number >= log.present_count or (number in spans and offset > spans[number].end):
                 raise UsageError(f"{log.topic} has no position {number}:{offset}: it belongs to another log")
@@ -41,11 +38,11 @@ class ReaderPosition:
             offset = self.offsets.setdefault(number, first)
             if offset < first:
                 raise LogError(f"{log.topic}[{number}]: the decisions from offset {offset} to {first - 1} are gone")
-            # The record before it may have the checkpoint that the next run must continue (protocol, *The seal*).
+            # Start one record early: it may carry the checkpoint against which the following decisions are validated.
             spans[number] = Span(max(first, offset - 1), end)
 
     def move_past(self, record: CommittedRecord) -> bool:
-        """Move behind the record. Returns False if the position was there already."""
+        """Advance past the record. Return False if it was already read."""
         is_new = record.offset >= self.offsets[record.partition]
         if is_new:
             self.offsets[record.partition] = record.offset + 1
@@ -66,21 +63,19 @@ def list_decisions(
     stop: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda line: None,
 ) -> Iterator[CommittedDecision]:
-    """Yield every decision up to the present end, or with `follow` until `stop` returns true.
+    """Yield decisions up to the current end of the log or, with `follow`, until `stop` returns true.
 
-    Each partition keeps the order of `seq`. The partitions are merged by the broker's timestamps.
+    Each partition is in `seq` order, and partitions are merged by broker timestamp.
+    - `call_id`: only this call's decisions. Only its partition is read, so MISROUTED events are not shown.
+    - `from_now`: skip decisions that are already committed.
+    - `ledgers`: include decisions about ledgers. Without them, `seq` has gaps.
+    - `start`: the minimum offset to read, by partition.
+    - `position`: where to resume. It is advanced past each decision before the decision is yielded.
+    - `stop`: polled at least every 100 ms.
+    - `notify`: receives a status message when the read has to wait.
 
-    - `call_id`: only decisions about this call, from the partition of its key. An event in a wrong partition was
-      decided there, as MISROUTED.
-    - `from_now`: leave out what was committed before.
-    - `ledgers`: include the decisions about ledgers. Without them `seq` has gaps.
-    - `start`: for some partitions, the offset before which nothing is read.
-    - `position`: where to continue. It moves behind each decision before that is yielded.
-    - `stop`: called at least every 100 ms.
-    - `notify`: gets a line for a user when this waits.
-
-    Raises UsageError if the topic or partition does not exist, ClusterError if the cluster does not answer, and
-    LogError if a decision cannot be read.
+    Raises UsageError if the topic or partition does not exist, ClusterError if the cluster does not respond, and
+    LogError if a decision is unreadable.
     """
     key = None if call_id is None else key_of(call_id)
     with open_topic(settings, bootstrap, DECISIONS, stop=stop, notify=notify) as log:
@@ -99,7 +94,7 @@ def list_decisions(
 
 
 def _partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -> list[int]:
-    """The partitions to read for a call's key and a chosen partition. Raises UsageError if they do not fit."""
+    """Return the partitions to read. Raises UsageError if `partition` does not exist or conflicts with `key`."""
     if partition is not None and partition >= log.present_count:
         raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.present_count - 1}")
     if key is None:

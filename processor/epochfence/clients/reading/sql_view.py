@@ -1,21 +1,16 @@
-"""Applies each decision exactly once to a SQL database. Needs `epochfence[sql]`.
+"""Applies each decision exactly once to a SQL database, for `Decisions.apply`. Requires `epochfence[sql]`.
 
-The position is in the same database as the handler's writes, in the table `epochfence_positions`. It moves in the same
-transaction. So a decision may be delivered several times, and to several processes:
+A view is a named consumer with a user-supplied handler. Its position in each partition is stored in the table
+`epochfence_positions`, in the same transaction as the handler's writes, so redelivery is harmless. Each transaction:
+1. Moves the position to the end of the batch with a compare-and-set, which also locks out other processes. On a
+   mismatch it rolls back, and the caller resumes from the stored position.
+2. Calls the handler for each decision.
+3. Reads the position back, in case the handler swallowed a SQL error that aborted the transaction, as every error does
+   in PostgreSQL. The batch is then retried with a savepoint around each statement, and later batches use savepoints
+   too.
+4. Commits the position and the writes together.
 
-1. The transaction first moves the partition's position from the expected one to the end of the batch. This locks the
-   row: a second process with the same decisions waits here.
-2. If the position was not the expected one, another process has applied the decisions, or the view was reset. The
-   transaction is rolled back, and the reading goes on from the present position.
-3. The handler writes its result for each decision.
-4. The position is read back. It is gone if a statement of the handler failed, so that the database ended the
-   transaction, and the handler caught the error. A commit would then lose writes. PostgreSQL does this at every error.
-   So the batch is rolled back and handled again with a savepoint before each statement, and a caught error undoes only
-   its own statement. Later batches have savepoints too.
-5. The commit stores the position and the writes together. If the process dies before the commit, nothing is stored.
-
-`seq` has no gaps in a partition. If a batch does not continue the last applied decision, decisions are missing, and
-LogError is raised.
+Decisions are numbered consecutively by `seq` within a partition, so a gap raises LogError.
 """
 
 import threading
@@ -54,8 +49,7 @@ with extra("sql"):
 log = Log()
 
 Handler = Callable[[Connection, CommittedDecision], None]
-"""Writes its result for a decision over this connection. It must not commit. It may be called again after a rollback,
-so its effects in other places may happen again."""
+"""Applies a decision through the connection, without committing. It may run again after a rollback."""
 
 _NAME_MAX = 200
 
@@ -75,11 +69,11 @@ class _PositionMovedError(Exception):
 
 
 class _TransactionEndedError(Exception):
-    """The handler has caught an error after which PostgreSQL has ended the transaction."""
+    """The handler swallowed an error that aborted the PostgreSQL transaction."""
 
 
 class ViewPositions:
-    """The positions of one view in one topic of decisions. A rebalance reads them in a thread of its own."""
+    """A view's handler and stored positions. Thread-safe, because rebalances load offsets in another thread."""
 
     def __init__(
         self, engine: Engine, name: str, topic: str, topic_id: str, handler: Handler, wanted: DecisionFilter
@@ -97,7 +91,7 @@ class ViewPositions:
         """Whether each statement of the handler gets a savepoint."""
         self._positions: dict[int, _ViewPosition] = {}
         self._lock = threading.RLock()
-        """A position that changed during a batch would pass for the one that the batch continues."""
+        """Keeps a reload from changing the expected position mid-batch, which would defeat the compare-and-set."""
         self._table = Table(
             "epochfence_positions",
             MetaData(),
@@ -118,9 +112,9 @@ class ViewPositions:
             self._table.create(self._engine, checkfirst=True)
 
     def positions(self, numbers: Sequence[int]) -> dict[int, int]:
-        """Partition -> offset where its reading begins. Partitions without applied decisions are left out.
+        """Reload the next offset of each partition, omitting those in which nothing was applied yet.
 
-        Raises LogError if a position belongs to an earlier topic of the same name.
+        Raises LogError if the topic was recreated since a position was stored.
         """
         with self._lock:
             self._positions |= self._transactions.run(
@@ -133,22 +127,19 @@ class ViewPositions:
             }
 
     def describe_positions(self) -> str:
-        """The positions of the view, for a message."""
         places = ", ".join(f"[{number}]@{position.next_offset}" for number, position in sorted(self._positions.items()))
         return f"View {self.name!r} stands at {places or 'no position'}"
 
     def apply(self, number: int, decisions: Sequence[CommittedDecision]) -> bool:
-        """Apply decisions of one partition in one transaction.
+        """Apply one partition's decisions in a single transaction, skipping those already applied.
 
-        Returns False if the position is not the expected one. Then this object has read the new position.
-
-        Raises LogError if decisions are missing, and the errors of the handler and the database.
+        If another process has moved the position, reload it and return False. Raises LogError if decisions are missing,
+        and propagates handler and database errors.
         """
         with self._lock:
             return self._apply_fresh(number, decisions)
 
     def _apply_fresh(self, number: int, decisions: Sequence[CommittedDecision]) -> bool:
-        """Apply those decisions that come after the view's position. Returns False if another process has moved it."""
         fresh = [committed for committed in decisions if committed.decision.seq > self._positions[number].seq]
         if not fresh:
             return True
@@ -169,7 +160,7 @@ class ViewPositions:
     def _apply(
         self, connection: Connection, number: int, fresh: Sequence[CommittedDecision], after: _ViewPosition
     ) -> None:
-        """The work of one transaction: move the position, call the handler, and check that nothing was rolled back."""
+        """Move the position, run the handler, and check that nothing was rolled back."""
         transaction = connection.get_transaction()
         if not self._move(connection, number, after):
             raise _PositionMovedError
@@ -188,14 +179,13 @@ class ViewPositions:
             raise
 
     def _handle(self, connection: Connection, fresh: Sequence[CommittedDecision]) -> None:
-        """Call the handler for each wanted decision, with savepoints if an earlier batch has needed them."""
         for committed in fresh:
             if self._wanted.fits(committed.decision):
                 with statements_apart(connection) if self._savepoints else nullcontext():
                     self._handler(connection, committed)
 
     def _move(self, connection: Connection, number: int, after: _ViewPosition) -> bool:
-        """Set the stored position to `after`. Returns False if it was not the one that this object has read last."""
+        """Store `new_position`. Return False if the stored position differs from the cached one."""
         believed = self._positions[number]
         values = {"next_offset": after.next_offset, "seq": after.seq}
         if believed == _NO_POSITION:
@@ -213,7 +203,6 @@ class ViewPositions:
         return bool(moved.rowcount)
 
     def _read(self, connection: Connection, number: int) -> _ViewPosition:
-        """The stored position of a partition. Raises LogError if it belongs to an earlier topic of the same name."""
         columns = self._table.c
         row = connection.execute(
             select(columns.next_offset, columns.seq, columns.topic_id).where(*self._where(number))
@@ -229,11 +218,9 @@ class ViewPositions:
         return _ViewPosition(row.next_offset, row.seq)
 
     def _key(self, number: int) -> Mapping[str, object]:
-        """The primary key of a partition's position."""
         return {"view_name": self.name, "topic": self._topic, "partition_number": number}
 
     def _where(self, number: int) -> list[ColumnElement[bool]]:
-        """The conditions that select the row of a partition's position."""
         return [self._table.c[name] == value for name, value in self._key(number).items()]
 
     def _require_gapless(self, number: int, fresh: Sequence[CommittedDecision]) -> None:

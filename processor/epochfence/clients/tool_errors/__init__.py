@@ -1,12 +1,12 @@
-"""What an exception of a tool says about its effect. No SDK is imported here.
+"""Decides whether a tool that raised an exception may still have had a side effect. Imports no SDK.
 
-| file | its job |
-|---|---|
-| `table.py` | the kind of each known class and status code, with its source |
-| `responses.py` | finds the backend's response in the exception of any SDK |
-| `authorship.py` | tells the author's classes and `raise` statements from a library's |
-| `own_status.py` | tells a hand-written client's status from an application's own |
-| `classification.py` | the one function that classifies an exception, and `is_refusal` |
-| `declaration.py` | the option `no_effect` |
-| `messages.py` | the text of an error for the log and for a model |
+For example, HTTP 400 is a refusal: the request did nothing. A read timeout is a lost request: it may have been
+executed.
+- `table.py`: the classification of known exception classes and status codes.
+- `responses.py`: extracts the backend's response from any SDK's exception.
+- `authorship.py`: distinguishes user code from library code.
+- `own_status.py`: checks whether the status on a user's exception came from a backend.
+- `classification.py`: `classify` and `is_refusal`.
+- `declaration.py`: the `no_effect` option.
+- `messages.py`: error text for the log and for the model.
 """

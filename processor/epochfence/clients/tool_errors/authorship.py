@@ -1,7 +1,7 @@
-"""Tells the code of a tool's author from that of a library.
+"""Distinguishes user code from library code, which determines how far an exception is trusted to mean "no effect".
 
-A library is a part of Python, or a package that an installer has put in place. An application may be installed too, so
-a package that fences a tool or declares `no_effect` is the author's wherever it lies.
+Libraries are the standard library and installed packages. Applications can be installed too, so a package that fences a
+tool or declares `no_effect` always counts as user code.
 """
 
 import sys
@@ -17,11 +17,11 @@ from epochfence.clients.tool_errors.table import LIBRARIES, package_of
 _RAISE = bytes([opmap["RAISE_VARARGS"]])
 
 _authors_packages = {"__main__", "epochfence"}
-"""The fence raises its own exceptions on the author's word, as for `refused`."""
+"""epochfence is included because it raises exceptions on the user's behalf, as for `refused`."""
 
 
 def note_declaring_package() -> None:
-    """Record the package that has called into epochfence as the author's."""
+    """Mark the package that called into epochfence as user code."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package != "epochfence" and package not in sys.stdlib_module_names:
@@ -30,18 +30,17 @@ def note_declaring_package() -> None:
 
 
 def is_authors_class(kind: type) -> bool:
-    """Whether the author has defined this class."""
     return _is_authors_module(str(kind.__module__))
 
 
 def is_general_class(kind: type) -> bool:
-    """Whether the class belongs to Python, or to a transport or a driver that the table knows."""
+    """Return whether the class is from the standard library or from a client or driver listed in `table.py`."""
     package = package_of(kind)
     return package in LIBRARIES or package in sys.stdlib_module_names
 
 
 def find_authors_frame(error: BaseException) -> tuple[FrameType, int] | None:
-    """The innermost frame of the author's code in the error's traceback, with its line number."""
+    """Return the innermost frame of user code in the traceback, with its line number."""
     for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
         module = str(frame.f_globals.get("__name__"))
         is_generated = module != "__main__" and frame.f_code.co_filename.startswith("<")  # as by `dataclass`
@@ -51,7 +50,10 @@ def find_authors_frame(error: BaseException) -> tuple[FrameType, int] | None:
 
 
 def is_raised_by_author(error: BaseException) -> bool:
-    """Whether the error began at a `raise` statement of the author. One from a C function has no frame of its own."""
+    """Return whether the error originated at a `raise` statement in user code.
+
+    The opcode is checked because C functions have no frame, so their errors appear to come from the caller.
+    """
     origin = error.__traceback__
     if origin is None:
         return False
@@ -73,7 +75,7 @@ def _is_authors_module(name: str) -> bool:
 
 @cache
 def _is_installed(file: Path, package: str) -> bool:
-    """`pip install --target` puts libraries beside the application. Only their RECORD files tell them apart."""
+    """Return whether an installer wrote the file. After `pip install --target`, only RECORD files show this."""
     if "site-packages" in file.parts or "dist-packages" in file.parts:
         return True
     roots = [path.parent for path in (file, *file.parents) if path.stem == package]

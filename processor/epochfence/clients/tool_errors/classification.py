@@ -1,13 +1,15 @@
-"""Classifies an exception by the table. It reads classes and status codes. A message can only add doubt.
+"""Classifies a tool's exception by whether its request may have been executed.
 
-1. The outermost error that has a status, or that the table knows, decides, following `__cause__`. The status in an
-   author's own class decides only if no cause does. It is often the application's answer to its own client, so it is a
-   refusal only for a tool that declares `is_refusal`, and never as a constant of the class.
-2. An error that follows a lost request is LOST too. The library's retry or the tool's own may have met the first
-   request's effect.
-3. A group of errors is never a refusal, because other tasks of the group may have sent requests.
-4. If we do not know an SDK's retries, a status that an earlier write can explain is UNKNOWN.
-5. A rate limit on a read is LOST, because the read may be a poll after the write.
+LOST means that it may have been. REFUSED (permanent) and TRANSIENT (retriable) are refusals: it was not. UNKNOWN means
+that there is no evidence. Classes and status codes are looked up in `table.py`. Message text can rule out a refusal,
+but never prove one.
+1. The first error along `__cause__` that has a status or a table entry determines the result. A status on a
+   user-defined class is only a fallback, since it is often meant for the application's own caller. It proves a refusal
+   only if the tool declares `is_refusal` and the class does not hard-code it.
+2. An error raised after a lost request is LOST too: a retry may have failed because the first attempt succeeded.
+3. An exception group is never a refusal, because sibling tasks may have sent requests.
+4. If an SDK's retry behavior is unknown, a status that an earlier write could explain, such as 409, is UNKNOWN.
+5. A rate-limited read is LOST, because it may have been polling after the write.
 """
 
 from collections.abc import Callable, Iterator
@@ -49,12 +51,12 @@ class Classification(NamedTuple):
 
     @property
     def is_conflict(self) -> bool:
-        """Whether the status is 409, which a retry also gets while an earlier request has its key."""
+        """Whether the status is 409, which a retry also gets while its idempotency key is still in use."""
         return self.response is not None and self.response.status == HTTPStatus.CONFLICT
 
     @property
     def is_rate_limit(self) -> bool:
-        """Whether the backend has refused the last request, a read or a write, and names a time for another."""
+        """Whether the last request, read or write, was refused with a valid `Retry-After` and is not a conflict."""
         return self.has_reason and not self.is_conflict and self.retry_after_ms(0) is not None
 
     @property
@@ -66,7 +68,7 @@ class Classification(NamedTuple):
         return response is not None and response.status in table.BY_HTTP_STATUS and not response.follows_doubt
 
     def retry_after_ms(self, now_ms: int) -> int | None:
-        """The delay that the backend asks for, or None. `Retry-After` has seconds or a date (RFC 9110, 10.2.3)."""
+        """Parse `Retry-After`, which holds seconds or a date (RFC 9110, 10.2.3). Return None if absent or invalid."""
         from email.utils import parsedate_to_datetime  # slow to import
 
         header = None if self.response is None else self.response.retry_after
@@ -83,16 +85,16 @@ class Classification(NamedTuple):
 
 
 def is_refusal(error: BaseException) -> bool:
-    """Whether the request that has caused this error was refused or never sent. Use it as `no_effect=is_refusal`.
+    """Return whether the request that caused this error was refused or never sent. Use as `no_effect=is_refusal`.
 
-    It reads the status in the error of any HTTP or gRPC SDK, and knows smtplib and the database drivers. It speaks of
-    one request, so declare it only for a tool whose only write is its last request.
+    It supports HTTP and gRPC SDKs, smtplib and database drivers. It judges only the failed request, so use it only for
+    a tool whose sole write is its last request.
     """
     return classify(error, trusts_own_status=True).is_refusal
 
 
 def classify(error: BaseException, *, trusts_own_status: bool = False) -> Classification:
-    """The kind of an exception, by the rules of this module. `trusts_own_status`: the tool declares `is_refusal`."""
+    """Classify an exception and its chain. Set `trust_user_status` if the tool declares `is_refusal`."""
     fallback = Classification(ErrorKind.UNKNOWN)
     for cause in _chain(error, lambda each: each.__cause__):
         kind = own_kind_of(cause)
@@ -110,10 +112,10 @@ def classify(error: BaseException, *, trusts_own_status: bool = False) -> Classi
 
 
 def shows_lost_request(error: BaseException, *, is_deliberate: bool) -> bool:
-    """Whether the error is LOST, or says nothing itself and was raised while such an error was handled.
+    """Return whether the error is LOST, or is inconclusive and was raised while handling a LOST error.
 
-    A rate limit on a read has lost nothing. It is LOST because the tool may have written before, which an author who
-    raises a declared error for it (`is_deliberate`) denies.
+    `is_deliberate` means that user code explicitly raised a `no_effect` error, asserting that nothing was written. A
+    rate-limited read is then ignored, since it is LOST only because a write might have preceded it.
     """
     for each in _chain(error, _earlier):
         classified = classify(each)
@@ -121,7 +123,9 @@ def shows_lost_request(error: BaseException, *, is_deliberate: bool) -> bool:
         if classified.kind is ErrorKind.LOST and not (is_deliberate and is_refused_read):
             return True
         if classified.is_refusal and own_kind_of(each) is not ErrorKind.UNKNOWN:
-            return False  # `classify` has looked behind it, and knows a connect timeout from a lost request
+            # `classify` has checked the rest of the chain. Continuing could mistake a connect timeout for a lost
+            # request.
+            return False
         if not classified.is_refusal and not is_authors_class(type(each)) and hints_at_server_error(each):
             return True
     return False
@@ -134,7 +138,7 @@ def _earlier(error: BaseException) -> BaseException | None:
 def _chain(
     error: BaseException | None, inner: Callable[[BaseException], BaseException | None]
 ) -> Iterator[BaseException]:
-    """An error and those behind it. The length is limited, because causes can form a circle."""
+    """Yield the error and its predecessors. The length is capped, because a chain can be cyclic."""
     for _ in range(_LONGEST_CHAIN):
         if error is None:
             return
@@ -143,10 +147,10 @@ def _chain(
 
 
 def _follows_lost_request(error: BaseException, kind: ErrorKind) -> bool:
-    """Whether the error was raised while a lost request was handled.
+    """Return whether the error was raised while handling an earlier, lost request.
 
-    A failure to connect has the errors of lower layers behind it, down to that of the socket, such as a TimeoutError.
-    That one is no other request, but whatever lies behind it is.
+    A connect failure wraps lower-level errors down to a socket error such as TimeoutError. That socket error looks LOST
+    but belongs to the same attempt, so it is skipped. Anything beyond it is a separate request.
     """
     has_answer = kind is ErrorKind.REFUSED or http_response_of(error) is not None
     is_past_socket = has_answer or _is_of_socket(error)
@@ -163,7 +167,7 @@ def _is_of_socket(error: BaseException) -> bool:
 
 
 def own_kind_of(error: BaseException) -> ErrorKind:
-    """The row of the table for one exception, without its causes."""
+    """Classify one exception without walking its chain."""
     if isinstance(error, BaseExceptionGroup):
         is_lost = any(classify(member).kind is ErrorKind.LOST for member in error.exceptions)
         return ErrorKind.LOST if is_lost else ErrorKind.UNKNOWN
@@ -197,7 +201,7 @@ def _kind_of_response(response: HttpResponse) -> ErrorKind:
 
 
 def _kind_in_unknown_sdk(error: BaseException, response: HttpResponse) -> ErrorKind:
-    """The SDK may have sent the request twice, and this response may be to the second."""
+    """Classify conservatively: the SDK may have retried, so the response may be to a duplicate request."""
     kind = _kind_of_response(response)
     if ErrorKind.LOST in (kind, _kind_by_class(error)):
         return ErrorKind.LOST

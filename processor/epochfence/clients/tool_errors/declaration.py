@@ -1,11 +1,10 @@
-"""The option `no_effect`: the author's word that a tool has done nothing if it raises certain errors.
+"""The `no_effect` option, which declares the exceptions after which a tool has changed nothing.
 
-A lost request may have an effect, so how far the word is believed depends on whose error it is:
-
-1. A class of the author is always believed.
-2. A framework's class that the author raises, such as ModelRetry, is believed whatever its cause.
-3. Any other is believed unless the error, or one behind it, shows a lost request. That includes a built-in class such
-   as ValueError, which has many uses.
+After any other exception the call is in doubt: it may have had an effect. A broad declaration could also match a lost
+request, such as a read timeout, so trust depends on who defined the exception:
+1. A user-defined class is always trusted.
+2. A framework class that user code raises, such as ModelRetry, is trusted regardless of its cause.
+3. Any other class, including a built-in such as ValueError, is trusted unless its chain indicates a lost request.
 """
 
 import inspect
@@ -52,7 +51,7 @@ _RAISE_YOUR_OWN = "where the tool cannot have written yet, raise an exception cl
 
 
 def error_tests(option: object) -> tuple[ErrorTest, ...]:
-    """The classes and predicates of the option. Raises UsageError for anything else."""
+    """Flatten the option into exception classes and predicates. Raises UsageError for anything else."""
     parts = option if isinstance(option, tuple | list) else getattr(option, "__args__", None)  # also `A | B`
     if parts is not None:
         return tuple(test for part in parts for test in error_tests(part))
@@ -66,17 +65,17 @@ def error_tests(option: object) -> tuple[ErrorTest, ...]:
 
 
 def _apply(test: ErrorTest, error: BaseException) -> bool | type[Exception]:
-    """Whether the error passes the test. For a predicate that raises, the class of its exception."""
+    """Return whether the error matches or, if the predicate itself raises, the class of that exception."""
     if isinstance(test, type):
         return isinstance(error, test)
     try:
         return isinstance(error, Exception) and truth_of(test(error))
-    except Exception as failure:  # noqa: BLE001 - the user's predicate cannot tell
+    except Exception as failure:  # noqa: BLE001 - a user's predicate may raise anything
         return type(failure)
 
 
 class NoEffectDeclaration:
-    """The `no_effect` of the tool with this name."""
+    """One tool's `no_effect` option."""
 
     def __init__(self, tool: str, tests: tuple[ErrorTest, ...]) -> None:
         self._tool = tool
@@ -85,7 +84,7 @@ class NoEffectDeclaration:
         self._warned: set[str] = set()
 
     def covers(self, error: BaseException) -> bool:
-        """Whether the tool has had no effect, if it has raised this error."""
+        """Return whether this error can be trusted to mean that the tool had no effect."""
         matching = [test for test in self._tests if _apply(test, error) is True]
         if not matching:
             return False
@@ -98,7 +97,7 @@ class NoEffectDeclaration:
         return not shows_lost_request(error, is_deliberate=is_deliberate)
 
     def warn_if_unchecked(self, error: BaseException) -> None:
-        """After a covered error: warn if only an SDK's class covers it, and nothing shows what the backend answered."""
+        """Warn if a covered error matched only an SDK class and has no readable status, so it could hide a 5xx."""
         matching = [test for test in self._tests if _apply(test, error) is True]
         if not all(isinstance(test, type) and not is_authors_class(test) for test in matching):
             return
@@ -108,7 +107,7 @@ class NoEffectDeclaration:
             self._warn_once(message, type(error), _DECLARE_A_PREDICATE)
 
     def advise_on(self, error: BaseException) -> None:
-        """Tell the author what to declare, after an error that is not covered."""
+        """Log a hint on what to declare, after an error that `covers` rejected."""
         results = [_apply(test, error) for test in self._tests]
         for result in results:
             if isinstance(result, type):
@@ -141,5 +140,5 @@ class NoEffectDeclaration:
 
 
 def strip_advice(detail: str) -> str:
-    """The message in an error's stored detail, without the sentence for the tool's author."""
+    """Remove the developer hint from a stored error detail, leaving the message."""
     return detail.removeprefix(_DECLARE_IT).lstrip()

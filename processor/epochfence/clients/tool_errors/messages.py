@@ -1,8 +1,8 @@
-"""The text of a tool's error, for the event log and for a model.
+"""Formats a tool's exception for the event log and for the model, without leaking secrets.
 
-No search finds a value in a message with certainty, because it may be cut, escaped or encoded. So the log gets no
-message of an error that may contain an unlogged value. The marks here are attributes, so the caller's error stays the
-same object.
+Unlogged arguments must never reach the log. They cannot be reliably redacted from a message, where they may be
+truncated, escaped or encoded, so the whole message is withheld. Exceptions are marked with attributes instead of being
+wrapped, so the caller still gets the original object.
 """
 
 import traceback
@@ -21,9 +21,10 @@ _ADVICE = "__advice_for_the_log__"
 
 
 def withhold_message(error: BaseException, *, only_clients: bool = False) -> None:
-    """Keep the message of this error out of the log, and that of each error which is raised because of it.
+    """Keep this error's message out of the log, along with those of errors chained to it.
 
-    `only_clients`: all that is unlogged are client objects, so a declared error may keep its fields.
+    `only_clients` means that the only unlogged arguments are client objects, so the fields of a declared error may
+    still be stored.
     """
     vars(error)[_WITHHELD] = True
     if not only_clients:
@@ -31,12 +32,12 @@ def withhold_message(error: BaseException, *, only_clients: bool = False) -> Non
 
 
 def is_withheld(error: BaseException) -> bool:
-    """Whether the error, or one behind it, may contain a part of something unlogged."""
+    """Return whether the error, or any error in its chain, was passed to `withhold_message`."""
     return _has_mark(error, _WITHHELD)
 
 
 def may_repeat_unlogged_value(error: BaseException) -> bool:
-    """Whether the error is withheld for more than a client object."""
+    """Like `is_withheld`, but ignore errors that were withheld only because of client objects."""
     return _has_mark(error, _BESIDE_A_VALUE)
 
 
@@ -55,12 +56,12 @@ def _has_mark(error: BaseException, mark: str) -> bool:
 
 
 def add_advice(error: BaseException, advice: str) -> None:
-    """Let the log, and so each alert, show this sentence with the error."""
+    """Attach a hint that is shown with the error in the log and in alerts."""
     vars(error)[_ADVICE] = advice
 
 
 def logged_detail(error: BaseException, *, has_messages: bool) -> str:
-    """What the log stores beside the error's class. `has_messages` is the setting `error_messages`."""
+    """Return the text stored next to the error's class name. `include_message` is the `error_messages` setting."""
     message = ""
     if has_messages and not is_withheld(error):
         message = without_credentials(message_of(error))
@@ -68,14 +69,14 @@ def logged_detail(error: BaseException, *, has_messages: bool) -> str:
 
 
 def message_of(error: BaseException) -> str:
-    """The message, or an empty text if the error's `__str__` fails."""
+    """Return `str(error)` without lone surrogates, or "" if `__str__` raises."""
     with suppress(Exception):
         return str(error).encode(errors="replace").decode()
     return ""
 
 
 def reason_of(error: BaseException) -> str:
-    """Why a request was refused, on one line. HTTP clients leave the body out of their messages, so it is read here."""
+    """Return a one-line reason for a refusal. Prefer the response body, which HTTP clients omit from messages."""
     response = classify(error).response
     reason = message_of(error)
     if response is not None:
@@ -86,7 +87,7 @@ def reason_of(error: BaseException) -> str:
 
 
 def locate_error(error: BaseException) -> dict[str, str]:
-    """Fields for the program's log: `at` is the author's line, and `raised_at` the library's if one has raised."""
+    """Return logging fields: `at` is the line in user code, and `raised_at` the library line that raised, if any."""
     innermost = list(traceback.walk_tb(error.__traceback__))[-1]
     authors = find_authors_frame(error)
     if authors is None or authors == innermost:

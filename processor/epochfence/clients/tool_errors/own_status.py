@@ -1,7 +1,8 @@
-"""Whether the status on an author's own exception can be a backend's.
+"""Guesses whether the HTTP status on a user-defined exception came from a backend.
 
-A hand-written client copies it from a response: `ApiError(response.status_code)`. A web application writes the status
-for its own client into the class: `status_code = 400`. A mistake for the second kind only leaves a call in doubt.
+A hand-written client copies the status from a response: `ApiError(response.status_code)`. A web application hard-codes
+the status for its own caller: `status_code = 400`. Only the first shows that the backend refused the request. A false
+negative is safe, because the call is then assumed to have possibly had an effect.
 """
 
 import dis
@@ -15,14 +16,14 @@ _FIELDS = ("status_code", "status", "http_status")
 
 
 def may_come_from_backend(error: BaseException, status: int) -> bool:
-    """Whether the error holds a response with this status, or has it in a field and not as a constant of its class."""
+    """Return whether the status is in an attached response, or in a field that the class does not hard-code."""
     if status in map(status_in, values_at(error, "response resp")):
         return True
     return status in values_at(error, " ".join(_FIELDS)) and not _is_constant(type(error), HTTPStatus(status))
 
 
 def _is_constant(error_class: type, status: HTTPStatus) -> bool:
-    """A constant is a number, or a name such as `HTTPStatus.BAD_REQUEST` or `HTTP_400_BAD_REQUEST`."""
+    """Look for the status as a number, or as a name like `HTTPStatus.BAD_REQUEST` or `HTTP_400_BAD_REQUEST`."""
     for constant in _list_constants(error_class):
         if isinstance(constant, int) and constant == status:
             return True
@@ -32,7 +33,7 @@ def _is_constant(error_class: type, status: HTTPStatus) -> bool:
 
 
 def _list_constants(error_class: type) -> Iterator[object]:
-    """The class's attributes, and the defaults and literals of its constructors and status properties."""
+    """Yield the class attributes, and the defaults and literals of constructors and status properties."""
     for base in error_class.__mro__:
         for name, member in vars(base).items():
             function = member.fget if isinstance(member, property) else member
@@ -45,8 +46,9 @@ def _list_constants(error_class: type) -> Iterator[object]:
 
 
 def _list_literals(function: FunctionType) -> list[object]:
-    """A function that compares, as in `400 <= status < 500`, examines a status that it was given."""
+    """Return the constants and names that the function's bytecode loads."""
     instructions = list(dis.get_instructions(function))
+    # A comparison, as in `400 <= status < 500`, suggests that the status is an input and not hard-coded.
     if any(instruction.opname == "COMPARE_OP" for instruction in instructions):
         return []
     return [each.argval for each in instructions if each.opname.startswith(("LOAD_", "RETURN_CONST"))]

@@ -1,6 +1,7 @@
-"""Finds the backend's response in an exception.
+"""Extracts the backend's response from an exception, for `classification.py`.
 
-One reader serves every SDK, by the usual names of attributes. For some libraries we also know how they retry.
+A generic extractor probes the attribute names that SDKs commonly use. Libraries with known retry behavior have their
+own, because retries change what a status proves: a 404 on a resent DELETE may mean that the first attempt succeeded.
 """
 
 import re
@@ -20,49 +21,46 @@ _METHOD = "response.request.method request.method request_info.method response.h
 _BODY = "response.text body content"
 
 _REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
-"""A 302 or a 303 may answer a POST that was carried out."""
+"""Excludes 302 and 303, which may follow a successful POST."""
 
 
 @dataclass(frozen=True)
 class HttpResponse:
-    """The facts of an error response."""
+    """An SDK-independent description of an error response."""
 
     status: int
     headers: Any = None
     method: str = ""
-    """That of the request, if the error shows it."""
+    """The request method, if known."""
     grpc_code: str = ""
-    """The name of the gRPC code for which `status` stands."""
+    """The gRPC code from which `status` was mapped."""
     service_code: str = ""
-    """The API's own code, after the name of its library."""
+    """The API's error code, prefixed with the library name, as in `stripe.rate_limit`."""
     has_known_retries: bool = False
-    """Whether we know when the library sends a request again."""
+    """Whether the library's retry behavior is known."""
     follows_doubt: bool = False
-    """Whether the library has sent an earlier request that may have been carried out."""
+    """Whether the library sent an earlier request that may have been executed."""
     hides_retries: bool = False
-    """Whether the library may have sent such a request without a trace."""
+    """Whether the library may have retried without recording it."""
     read_body: Callable[[], str] = str
-    """Gives the body if the error has it. The body stays readable for the caller. This may raise."""
+    """Returns the body, if available, without consuming it. May raise."""
 
     @property
     def retry_after(self) -> str | None:
-        """The value of the header `Retry-After`."""
         headers = (self.headers or {}).items()
         return next((str(value) for name, value in headers if str(name).lower() == "retry-after"), None)
 
     @property
     def label(self) -> str:
-        """The status in a message."""
         return f"gRPC {self.grpc_code}" if self.grpc_code else f"HTTP {self.status}"
 
     @property
     def answers_read(self) -> bool:
-        """Whether the request is known to be a read."""
         return self.method in ("GET", "HEAD")
 
 
 def http_response_of(error: BaseException) -> HttpResponse | None:
-    """The error response in this exception itself, or None."""
+    """Return the error response in this exception, ignoring its chain, or None."""
     names = class_names(error)
     if not OWN_ANSWERS.isdisjoint(names):
         return None
@@ -77,7 +75,7 @@ def http_response_of(error: BaseException) -> HttpResponse | None:
 
 
 def values_at(holder: object, paths: str) -> Iterator[Any]:
-    """The values other than None at these dotted paths, which spaces separate."""
+    """Yield the non-None attribute values at these space-separated dotted paths."""
     for path in paths.split():
         with suppress(Exception):  # a property may raise anything
             if (value := attrgetter(path)(holder)) is not None:
@@ -85,13 +83,16 @@ def values_at(holder: object, paths: str) -> Iterator[Any]:
 
 
 def status_in(holder: object) -> int | None:
-    """The HTTP status in an exception or in a response."""
+    """Return the HTTP status of an exception or response, if it has one."""
     statuses = (value for value in values_at(holder, _STATUS) if isinstance(value, int) and 200 <= value < 600)
     return next(map(int, statuses), None)
 
 
 def hints_at_server_error(error: BaseException) -> bool:
-    """Whether an error without a readable status has a code such as 502. It may be no status, so it only adds doubt."""
+    """Return whether an error without a clear status has a code that looks like 408 or 5xx.
+
+    The code may not be an HTTP status, so use this only to rule out a refusal.
+    """
     if status_in(error) is not None or not OWN_ANSWERS.isdisjoint(class_names(error)):
         return False
     codes = (value for value in values_at(error, f"{_STATUS} {_POSSIBLE_STATUS}") if isinstance(value, int | str))
@@ -99,7 +100,7 @@ def hints_at_server_error(error: BaseException) -> bool:
 
 
 def text_at(holder: object, paths: str) -> str:
-    """The first text or bytes at these paths, or an empty text."""
+    """Return the first str or bytes attribute at these paths as text, or ""."""
     text = next((value for value in values_at(holder, paths) if isinstance(value, str | bytes)), "")
     return text.decode(errors="replace") if isinstance(text, bytes) else text
 
@@ -118,7 +119,10 @@ def _of_any_sdk(error: BaseException) -> HttpResponse:
 
 
 def _shows_earlier_write(error: BaseException) -> bool:
-    """A history has redirects, challenges for credentials, and urllib3's retries. A lost request has no status."""
+    """Check earlier redirects, auth challenges and urllib3 retries for a request that may have been executed.
+
+    An entry without a status got no response, so it counts as one.
+    """
     histories = values_at(error, "history response.history response.raw.retries.history")
     statuses = [status_in(earlier) for history in histories for earlier in history]
     return any(status not in _REDIRECTS_WITHOUT_EFFECT and status not in BY_HTTP_STATUS for status in statuses)
@@ -131,10 +135,10 @@ def _of_grpc(error: Any) -> HttpResponse:
 
 
 def _of_aiohttp(error: Any) -> HttpResponse:
-    """Two facts of aiohttp can hide an effect.
+    """Account for two aiohttp behaviors that can make an executed request look refused.
 
-    client_reqrep.py gives a response that cannot be parsed the status 400, with the parser's error as the cause.
-    client.py sends a PUT or a DELETE again after a disconnect, without a trace. It may meet its own effect then.
+    - client_reqrep.py reports an unparsable response as 400, with the parser's error as the cause.
+    - client.py silently resends a PUT or DELETE after a disconnect, which may fail because the first one succeeded.
     """
     response = _of_any_sdk(error)
     is_unparsed = error.__cause__ is not None and "aiohttp.HttpProcessingError" in class_names(error.__cause__)
@@ -149,7 +153,7 @@ def _of_urllib(error: Any) -> HttpResponse:
 
 
 def _of_botocore(error: Any) -> HttpResponse:
-    """The count of retries does not say why they were made, so each may follow a lost request."""
+    """botocore records only a retry count, so assume that any retried request may have been executed."""
     metadata = error.response["ResponseMetadata"]
     return HttpResponse(
         int(metadata["HTTPStatusCode"]),
@@ -160,7 +164,7 @@ def _of_botocore(error: Any) -> HttpResponse:
 
 
 def _of_stripe(error: Any) -> HttpResponse:
-    """An IdempotencyError says that an earlier request had this key."""
+    """Stripe retries silently, and an IdempotencyError means that an earlier request used this key."""
     return replace(
         _of_any_sdk(error),
         service_code=f"stripe.{text_at(error, 'code error.code')}",
@@ -170,7 +174,7 @@ def _of_stripe(error: Any) -> HttpResponse:
 
 
 def _of_openai(error: Any) -> HttpResponse:
-    """_base_client.py counts its retries in a header of the request. Anthropic's SDK does the same."""
+    """The OpenAI and Anthropic SDKs count retries in a request header (_base_client.py)."""
     was_retried = error.request.headers.get("x-stainless-retry-count") != "0"
     return replace(_of_any_sdk(error), follows_doubt=was_retried)
 
@@ -189,7 +193,7 @@ _KNOWN_RETRIES: dict[str, Callable[[Any], HttpResponse]] = {
 
 
 def is_unreadable_response(error: BaseException) -> bool:
-    """Whether a client's `response.json()` has raised. Most clients let the parser's own ValueError through."""
+    """Return whether `response.json()` raised this. Most clients propagate the parser's ValueError."""
     if not isinstance(error, ValueError):
         return False
     return any(
@@ -198,9 +202,10 @@ def is_unreadable_response(error: BaseException) -> bool:
 
 
 def may_follow_resend(error: BaseException) -> bool:
-    """Whether a library may have sent the request before this failure to connect. Only the traceback shows that.
+    """Return whether a connect failure may have happened on a retry, after the request was already sent.
 
-    urllib3's connectionpool.py retries by recursion. slack_sdk's base_client.py retries in a loop, by default.
+    Only the traceback shows this. urllib3's connectionpool.py retries by recursion, and slack_sdk's base_client.py in a
+    loop.
     """
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if "urllib3.MaxRetryError" in class_names(error):
@@ -210,16 +215,17 @@ def may_follow_resend(error: BaseException) -> bool:
 
 
 def sqlstate_of(error: BaseException) -> str:
-    """The SQLSTATE in an error of a database driver, or an empty text."""
+    """Return the SQLSTATE of a database driver's error, or ""."""
     if "pg8000.DatabaseError" in class_names(error) and error.args and isinstance(error.args[0], dict):
         return str(error.args[0].get("C", ""))
     return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
 
 
 def smtp_reply_of(error: Any) -> int | None:
-    """The reply by which a server has not taken a mail. Of several recipients' replies, the lowest.
+    """Return the code with which an SMTP server rejected a message, the lowest if there are several recipients.
 
-    A plain SMTPResponseException has none: `SMTP.__exit__` raises it for QUIT, after the mail was taken.
+    Only subclasses of SMTPResponseException count. `SMTP.__exit__` raises the base class when QUIT fails, after the
+    message was accepted.
     """
     names = class_names(error)
     if "smtplib.SMTPRecipientsRefused" in names:

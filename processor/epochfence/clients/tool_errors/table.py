@@ -1,14 +1,15 @@
-"""The kind of each known error. A class is named by its top package and its own name, as in `httpx.ConnectError`.
+"""Lookup tables that map exception classes and status codes to an `ErrorKind`, for `classification.py`.
 
-A status code counts before a class, and a class before its bases. The base class of a library's transport errors is
-LOST, so a class that a later version adds is never taken for a refusal.
+Classes are keyed by top-level package and name, as in `httpx.ConnectError`, so no library has to be imported. A status
+code takes precedence over a class, and a class over its bases. Each library's base transport error is LOST, so a
+subclass added in a later version is never mistaken for a definite failure. Comments cite the sources.
 """
 
 from enum import Enum
 
 
 class ErrorKind(Enum):
-    """What an error says about the request that has caused it."""
+    """What an error implies about the request that caused it."""
 
     LOST = "the backend may have carried the request out, or may still do so"
     TRANSIENT = "the request was not carried out, and a later one may succeed"
@@ -57,7 +58,7 @@ BY_CLASS = {
     # openai/_base_client.py and tenacity/__init__.py: the cause is only the last of several requests.
     **_rows(LOST, "openai anthropic", "APIConnectionError"),
     **_rows(LOST, "tenacity", "RetryError"),
-    # redis/retry.py: it sends a command again by default, and raises only the last error.
+    # redis/retry.py: it retries commands by default, and raises only the last error.
     **_rows(LOST, "redis", "ConnectionError TimeoutError"),
     **_rows(UNKNOWN, "redis", "AuthenticationError"),
     # smtplib.py: `getreply` turns a timeout and a reset into SMTPServerDisconnected.
@@ -83,16 +84,17 @@ BY_HTTP_STATUS = {
 }
 
 FAULTS_OF_THE_REQUEST = frozenset((400, 401, 405, 406, 407, 411, 413, 414, 415, 422, 426, 428, 431))
-"""The statuses that the first of several equal requests would have got too.
+"""Statuses that prove a refusal even after hidden retries, because the first attempt would have failed too.
 
-An earlier write explains the others: it has spent the funds (402) or the quota (403, 429), or changed the resource.
+The others could result from a successful first attempt that spent the funds (402) or the quota (403, 429), or changed
+the resource.
 """
 
 WORDS_OF_A_CONFLICT = ("already", "duplicate")
-"""Some APIs answer a duplicate with 400 or 422. GitHub does, and PyGithub sends a POST again after a 5xx."""
+"""Some APIs reject duplicates with 400 or 422. GitHub does, and PyGithub retries a POST after a 5xx."""
 
 STATUS_OF_GRPC_CODE = {
-    # The HTTP status with the same meaning for an effect. Any other code counts as 500.
+    # Each code maps to a status with the same implications for side effects. Any other code counts as 500.
     "INVALID_ARGUMENT": 400,
     "UNAUTHENTICATED": 401,
     "PERMISSION_DENIED": 403,
@@ -111,7 +113,7 @@ OWN_ANSWERS = frozenset(
         *("tornado.HTTPError", "bottle.HTTPResponse", "cherrypy.HTTPError"),
     )
 )
-"""A web application raises these to answer its own client. Their status is not that of a backend."""
+"""A web application raises these to respond to its own caller, so their status is not from a backend."""
 
 BY_MCP_CODE = dict.fromkeys((-32000, -32001, 408), LOST)
 """The MCP SDK's codes for a closed connection and for a timeout. Its version 1 uses 408."""
@@ -129,14 +131,14 @@ BY_SERVICE_CODE = {
     # An earlier request with this key is still being carried out.
     **_rows(LOST, "botocore", "TransactionInProgressException PriorRequestNotComplete"),
     **_rows(LOST, "stripe", "idempotency_key_in_use"),
-    # The client also gives this code for an answer that is too large, after the server has done its work.
+    # The client also raises this code for an oversized response, after the server has done its work.
     **_rows(LOST, "grpc", "RESOURCE_EXHAUSTED"),
     # stripe/_api_requestor.py: a rate limit may have status 400.
     **_rows(TRANSIENT, "stripe", "rate_limit"),
 }
 
 BY_SQLSTATE = {
-    # PostgreSQL's manual, "PostgreSQL Error Codes". A whole code counts before its first two characters.
+    # PostgreSQL's manual, "PostgreSQL Error Codes". A full code takes precedence over its two-character class.
     **dict.fromkeys(("22", "23", "28", "42", "44", "P0", "25006"), REFUSED),
     **dict.fromkeys(("40001", "40P01", "53300", "55P03", "57014", "57P03"), TRANSIENT),
     **dict.fromkeys(("08", "57", "58", "40003"), LOST),
@@ -149,14 +151,13 @@ BY_SMTP_DIGIT = {4: TRANSIENT, 5: REFUSED}
 """By the first digit of the reply: RFC 5321, section 4.2.1."""
 
 LIBRARIES = frozenset(name.partition(".")[0] for name in BY_CLASS)
-"""These are libraries wherever their files lie."""
+"""Packages that count as library code wherever they are installed."""
 
 
 def package_of(kind: type) -> str:
-    """The top package of a class."""
     return str(kind.__module__).partition(".")[0]
 
 
 def class_names(error: object) -> list[str]:
-    """The names of the error's class and of its bases, as the table writes them."""
+    """Return the table keys for the error's class and its bases, most specific first."""
     return [f"{package_of(kind)}.{kind.__name__}" for kind in type(error).__mro__]

@@ -1,1 +1,1 @@
-"""The journals of earlier releases."""
+"""Support for journal files created by older releases."""

@@ -1,4 +1,4 @@
-"""Earlier releases created journal files that other users could read."""
+"""Tightens the permissions of journal files that older releases created world-readable."""
 
 import stat
 from contextlib import suppress
@@ -6,9 +6,9 @@ from pathlib import Path
 
 
 def revoke_read_access(path: str) -> None:
-    """Take away the permissions of users who can only read the journal, which earlier versions gave them.
+    """Remove read-only group and world access from a journal's SQLite files.
 
-    Users who may write share the journal on purpose, so they keep their permissions.
+    Write access means that the journal is shared deliberately, so it is left in place.
     """
     for file in (Path(path + ending) for ending in ("", "-wal", "-shm")):
         with suppress(OSError):  # it is missing, or another user's
