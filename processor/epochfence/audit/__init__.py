@@ -1,6 +1,13 @@
-"""Reads a log: what happened, and whether the log can be trusted. See docs/guides/audit.md. Users import these names.
+"""Read-only API for inspecting and verifying an event log. See docs/guides/audit.md.
 
-Nothing here can write to a cluster. A test checks that no producer can be reached.
+`open_cluster` and `open_export` return an `Archive`, a read-only view of a log. Pass it to:
+
+- `prove`, to verify the log's integrity.
+- `read_timeline`, for the history of one call, or `make_report`, for an incident report.
+- `what_if` or `last_writer_wins`, to replay the events under different conditions.
+- `read_inputs` or `read_decisions`, for the decoded records (`Said` and `Decided`).
+
+A test checks that no Kafka producer is reachable from this package.
 
 Example:
 
@@ -9,6 +16,7 @@ Example:
 
     with connect() as connection, Planner(connection, compensated_elsewhere=True) as planner:
         planner.run(lambda run: "booked", tool="book", call_id="order-7")
+
     archive = open_cluster()
     assert prove(archive, at_rest=False).holds
     assert [moment.decision.verdict for moment in read_timeline(archive, "order-7").moments] == ["OPEN", "COMMIT"]

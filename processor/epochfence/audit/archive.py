@@ -1,7 +1,10 @@
-"""Reads decisions and inputs for an audit: only committed records, as typed values.
+"""Read-only access to the committed records of a log, shared by all audit commands.
 
-Nothing here can write: it opens consumers, and an admin client that describes. A test checks that no producer can be
-reached.
+Despite its name, an `Archive` is any readable log: a Kafka cluster, a SQLite file or an export. `read_inputs` yields
+its input events (`Said`), and `read_decisions` the processor's decisions on them (`Decided`).
+
+Decisions are numbered per partition by a gapless `seq`. A decision is *sealed*, and so valid, once the checkpoint that
+ends its transaction follows it. Unsealed decisions are skipped.
 """
 
 import heapq
@@ -37,24 +40,24 @@ from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 
 _NEAR: Final = 2_000
-"""On a cluster, records that are at most this far apart are fetched together."""
+"""On a cluster, records at most this many offsets apart are fetched in one read."""
 
 
 class Extent(NamedTuple):
-    """An archive's facts about a partition's decisions, apart from their offsets. A cluster gives no such facts."""
+    """Which part of a partition's history a file or export covers. A cluster uses the defaults."""
 
     begins_after: Checkpoint | None = None
     """The checkpoint before the first decision; None for the beginning of the log."""
     ends_at: ChainHead | None = None
-    """The chain at the last decision, as the export has noted it, or None."""
+    """The head of the hash chain according to the export's manifest, or None."""
     has_table: bool = True
-    """Whether the archive has the epoch table."""
+    """Whether the epoch table is included. False for an export that ends before the log did."""
     table_seq: int | None = None
-    """The lowest valid seq of the epoch table. None means: check whether the topic has continued."""
+    """The minimum seq that the epoch table must have reached. None for a live log, whose topic is checked instead."""
 
 
 class Archive(Protocol):
-    """The topics with one prefix, only for reading."""
+    """A read-only view of a log: a Kafka cluster, a SQLite file or an export."""
 
     @property
     def prefix(self) -> str:
@@ -62,25 +65,25 @@ class Archive(Protocol):
 
     @property
     def facts(self) -> TopicFacts:
-        """The facts of the topics."""
+        """The topics' names, ids and partition count."""
 
     @property
     def partitions(self) -> Mapping[int, Extent]:
-        """The partitions in the archive. A cluster has all."""
+        """The available partitions. An export may have only some of them."""
 
     @property
     def lookup(self) -> SchemaLookup:
-        """The source of other writers' schemas."""
+        """Resolves the Avro writer schemas of the records."""
 
     def partition(self, number: int) -> PartitionHistory:
-        """The committed records of one partition."""
+        """Return a reader for the committed records of one partition."""
 
 
 class ClusterArchive:
-    """The topics of a cluster. `stop` is called now and then; True ends a read with `Stopped`."""
+    """An `Archive` backed by Kafka. Reads poll `should_stop`, and raise `Stopped` once it returns True."""
 
     def __init__(self, settings: Settings, bootstrap: str, stop: Callable[[], bool] = lambda: False) -> None:
-        """Raises UsageError if a topic is missing, ClusterError if the cluster does not answer."""
+        """Raises UsageError if a topic is missing, ClusterError if the cluster is unreachable."""
         self._admin = open_admin(settings, bootstrap)
         self._reader = reader_config(settings, bootstrap)
         self._stop = stop
@@ -92,20 +95,19 @@ class ClusterArchive:
         self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self._admin)
 
     def partition(self, number: int) -> PartitionHistory:
-        """The committed records of one partition, read from the cluster."""
         return KafkaHistory(number, self._admin, self._reader, self._stop)
 
     def open_point_lookup(self) -> PointLookup:
-        """A reader of single decisions. The caller closes it."""
+        """Open a random-access reader for decisions. The caller must close it."""
         return PointLookup(self._settings, self._bootstrap, self.facts, self.lookup, self._admin)
 
     def stray_records(self) -> list[StrayRecords]:
-        """The partitions of the inputs beyond the pinned count that are not empty. `partition` can read them."""
+        """Return the non-empty input partitions that were added after the partition count was pinned."""
         return stray_records(self._admin, self.facts)
 
     @property
     def archive_folder(self) -> Path | None:
-        """The folder with its archived records, or None if no decision was archived."""
+        """Where `epochfence archive` moved the old records, or None if no decision was archived."""
         is_cut = any(self.partition(number).bounds(self.facts.decisions_topic).earliest for number in self.partitions)
         if not is_cut:
             return None
@@ -113,11 +115,10 @@ class ClusterArchive:
 
 
 class FileArchive:
-    """The topics of a log in a file. For one thread."""
+    """An `Archive` backed by a SQLite log file. Not thread-safe."""
 
     def __init__(self, path: Path, prefix: str | None = None) -> None:
-        """Raises UsageError if there is no log at `path`, or it has another prefix. Raises LogError if it is
-        damaged."""
+        """Raises UsageError if `path` has no log with this prefix, LogError if the log is corrupt."""
         self.path = path
         self._log = LogFile(path, prefix=prefix)
         self.prefix, self.facts = self._log.prefix, self._log.facts
@@ -125,41 +126,38 @@ class FileArchive:
         self.partitions: Mapping[int, Extent] = {number: self._extent(number) for number in all_partitions(self.facts)}
         folder = self._log.noted(FOLDER_NOTE)
         self.archive_folder = None if folder is None else Path(folder)
-        """The folder with its archived records, or None if it has no archive."""
+        """Where `epochfence archive` moved the old records, or None."""
 
     def _extent(self, number: int) -> Extent:
         noted = self._log.noted(checkpoint_note(number))
         return Extent(None if noted is None else OutputDecoder(self.lookup).checkpoint(bytes.fromhex(noted)))
 
     def partition(self, number: int) -> PartitionHistory:
-        """The records of one partition, read from the file."""
         return FileHistory(number, self._log)
 
 
 def archive_of(settings: Settings, address: str, stop: Callable[[], bool] = lambda: False) -> Archive:
-    """The topics at an address, which `epochfence.log.choice.find_log` gives. Raises as both kinds do."""
+    """Open the log file or cluster at `address`, without its archived records."""
     if is_file(address):
         return FileArchive(path_of(address), settings.topic_prefix)
     return ClusterArchive(settings, address, stop)
 
 
 def all_partitions(facts: TopicFacts) -> Mapping[int, Extent]:
-    """Every partition, without further facts."""
     return dict.fromkeys(range(facts.partition_count), Extent())
 
 
 def decision_reader(archive: Archive, number: int) -> DecisionReader:
-    """The reader of a partition's decisions."""
     return DecisionReader(archive.partition(number), archive.facts.decisions_topic, OutputDecoder(archive.lookup))
 
 
 def read_sealed(archive: Archive, number: int, bounds: Bounds) -> SealedRange:
-    """The records of a partition's `decisions` in these offsets that count. A record that is no decision counts too."""
+    """Return the sealed records of `decisions` within `bounds`. Undecodable records are included."""
     return SealedRange(archive.partition(number), archive.facts.decisions_topic, OutputDecoder(archive.lookup), bounds)
 
 
 def read_records_at(history: PartitionHistory, topic: str, offsets: Iterable[int]) -> Iterator[LogRecord]:
-    """The records at these offsets, as far as they exist."""
+    """Yield the records at these offsets, skipping any that do not exist."""
     wanted = set(offsets)
     if not wanted:
         return
@@ -174,8 +172,7 @@ def read_records_at(history: PartitionHistory, topic: str, offsets: Iterable[int
         yield from (record for record in history.read(topic, first, last + 1) if record.offset in wanted)
 
 
-# ---- whether a run of decisions is whole ------------------------------------------------------------------------
-# Checks by `seq` whether a range of decisions is complete, also at its ends as far as they are known.
+# ---- gap detection ---------------------------------------------------------------------------------------------------
 
 
 class Ends(NamedTuple):
@@ -186,7 +183,6 @@ class Ends(NamedTuple):
 
 
 def known_ends(archive: Archive, number: int, bounds: Bounds) -> Ends:
-    """The expected ends of a range of decisions. Raises ClusterError if the cluster does not answer."""
     extent = archive.partitions[number]
     whole = archive.partition(number).bounds(archive.facts.decisions_topic)
     first = None
@@ -194,7 +190,8 @@ def known_ends(archive: Archive, number: int, bounds: Bounds) -> Ends:
         if extent.begins_after is not None:
             first = extent.begins_after.seq + 1
         elif whole.earliest == 0:
-            first = 1  # otherwise the log says that the first decisions were deleted
+            # The topic was never truncated.
+            first = 1
     last = None if extent.ends_at is None or bounds.high_watermark < whole.high_watermark else extent.ends_at.seq
     return Ends(first, last)
 
@@ -207,7 +204,7 @@ class MissingDecision(NamedTuple):
 
 
 class LastGap:
-    """Finds the last gap in a range of decisions by their seq and call_id, without decoding them."""
+    """Finds the last gap in a range of decisions. For speed, it parses only their seq and call_id."""
 
     def __init__(self, archive: Archive, number: int, bounds: Bounds) -> None:
         self._ends = known_ends(archive, number, bounds)
@@ -217,7 +214,6 @@ class LastGap:
         self.found: MissingDecision | None = None
 
     def see(self, record: LogRecord) -> None:
-        """Take the next record."""
         seq = self._seq(record)
         if seq is None:
             self.found = MissingDecision(record.offset, f"the record at offset {record.offset} is no decision")
@@ -230,7 +226,10 @@ class LastGap:
             self._expected = seq + 1
 
     def end(self, cut_off: int | None) -> None:
-        """Finish after the last record. `cut_off` is a missing seq after which nothing counts."""
+        """Check for a gap after the last record, which gets the sentinel offset 2**63.
+
+        `first_missing_seq` is set if a gap has invalidated all later decisions.
+        """
         if cut_off is not None:
             self.found = MissingDecision(2**63, f"seq {cut_off} is missing, and nothing after it counts")
         elif self._ends.last is not None and self._expected is not None and self._expected != self._ends.last + 1:
@@ -238,7 +237,7 @@ class LastGap:
             self.found = MissingDecision(2**63, words)
 
     def _seq(self, record: LogRecord) -> int | None:
-        """The seq of a record. None if it is no decision, or its key is not its call_id."""
+        """Return the record's seq, or None if it is not a decision or its key differs from its call_id."""
         value = record.value or b""
         try:
             if not value.startswith(self._frame):
@@ -246,6 +245,7 @@ class LastGap:
                 if decision.call_id.encode() != record.key:
                     return None
                 return decision.seq
+            # In the current schema, the value starts with seq and call_id.
             seq, i = read_long(value, FRAME_BYTES)
             length, i = read_length(value, i)
         except (DecodeError, IndexError):
@@ -255,9 +255,8 @@ class LastGap:
         return seq
 
 
-# ---- decisions and inputs, one at a time ------------------------------------------------------------------------
-# A decision that cannot be read ends the reading with an error, because a result without the rest would look complete.
-# Only `prove` continues and reports all faults.
+# ---- reading decisions and inputs ------------------------------------------------------------------------------------
+# These readers raise on a corrupt or missing decision, because a partial result would look complete.
 
 
 class Decided(NamedTuple):
@@ -270,7 +269,7 @@ class Decided(NamedTuple):
 
 
 class Said(NamedTuple):
-    """A record of an input topic. `timestamp_ms` is the broker's. `event` is None if the bytes are no event."""
+    """A record of an input topic, with the broker's timestamp. `event` is None if the value is undecodable."""
 
     topic: str
     partition: int
@@ -281,10 +280,10 @@ class Said(NamedTuple):
 
 
 def read_decisions(archive: Archive, partition: int, within: TimeRange = ALL_TIME) -> Iterator[Decided]:
-    """The decisions of a partition that count, in a range of broker time, in the order of seq.
+    """Yield a partition's sealed decisions within a range of broker time, in seq order.
 
-    Raises LogError if a decision cannot be read or is missing, UsageError for newer rules, ClusterError if the cluster
-    does not answer. Holds a transaction in memory.
+    Buffers one transaction. Raises LogError if a decision is corrupt or missing, UsageError if it has a newer rules
+    version, and ClusterError if the cluster is unreachable.
     """
     topic = archive.facts.decisions_topic
     bounds = bounds_in(archive.partition(partition), topic, within)
@@ -292,10 +291,7 @@ def read_decisions(archive: Archive, partition: int, within: TimeRange = ALL_TIM
 
 
 def read_decisions_in(archive: Archive, partition: int, bounds: Bounds) -> Iterator[Decided]:
-    """The decisions of a partition that count, in a range of offsets and in the order of seq.
-
-    Raises LogError if a decision cannot be read or is missing, and UsageError for newer rules.
-    """
+    """Like `read_decisions`, but for a range of offsets."""
     topic = archive.facts.decisions_topic
     ends = known_ends(archive, partition, bounds)
     previous = None if ends.first is None else ends.first - 1
@@ -324,7 +320,7 @@ def read_decisions_in(archive: Archive, partition: int, bounds: Bounds) -> Itera
 
 
 def believed(logged: LoggedDecision, topic: str, partition: int) -> Decision:
-    """The decision in a record. Raises LogError if there is none, UsageError if its rules are newer."""
+    """Return the decoded decision. Raises LogError if the record is invalid, UsageError for a newer rules version."""
     decision = logged.decision
     if decision is None:
         raise LogError(
@@ -340,12 +336,10 @@ def believed(logged: LoggedDecision, topic: str, partition: int) -> Decision:
 
 
 def read_inputs(archive: Archive, partition: int, within: TimeRange = ALL_TIME) -> Iterator[Said]:
-    """All events of a partition in the order of the broker's time, with or without a decision.
+    """Yield a partition's input events, decided or not, merged by broker timestamp.
 
-    Events with equal times come in the order of their topics, which may differ from the order of their decisions.
-    Holds one record of each topic in memory.
-
-    Raises ClusterError if the cluster does not answer.
+    Ties are broken by topic, so the order may differ from that of the decisions. Buffers one record per topic. Raises
+    ClusterError if the cluster is unreachable.
     """
     decoders = event_decoders(archive.lookup)
     topics = zip(archive.facts.input_topics, decoders, strict=True)
@@ -354,26 +348,23 @@ def read_inputs(archive: Archive, partition: int, within: TimeRange = ALL_TIME) 
 
 
 def _said(archive: Archive, partition: int, topic: str, decoder: EventDecoder, within: TimeRange) -> Iterator[Said]:
-    """The records of one input topic in a range of time, each with its decoded event."""
     history = archive.partition(partition)
     for record in history.read(topic, *bounds_in(history, topic, within)):
         event = decoder(record.key, record.value)
         yield Said(topic, partition, record.offset, record.timestamp_ms, record.key, event)
 
 
-# ---- missing parts ----------------------------------------------------------------------------------------------
-# Describes what an archive lacks: a partition, the beginning of its decisions, or their end.
+# ---- describing an incomplete log ------------------------------------------------------------------------------------
 
 
 def absent_partitions(archive: Archive) -> str:
-    """The partitions that the archive lacks, as `1, 2, 5 to 90`; empty if it has all."""
     return _in_words(number for number in range(archive.facts.partition_count) if number not in archive.partitions)
 
 
 def lacking(archive: Archive, partitions: Iterable[int], within: TimeRange = ALL_TIME) -> list[str]:
-    """The missing parts of these partitions in the range `within`, in a few words each.
+    """Describe what is missing from the requested range: whole partitions, or their first or last decisions.
 
-    Raises UsageError for a partition that does not exist, ClusterError if the cluster does not answer.
+    Raises UsageError for an unknown partition, ClusterError if the cluster is unreachable.
     """
     topic = archive.facts.decisions_topic
     numbers = sorted(partitions)
@@ -395,8 +386,9 @@ def lacking(archive: Archive, partitions: Iterable[int], within: TimeRange = ALL
 
 
 def _in_words(numbers: Iterable[int]) -> str:
-    """Sorted numbers as text, with ranges as `5 to 90`."""
+    """Format sorted numbers as `1, 2, 5 to 90`."""
     words: list[str] = []
+    # Consecutive numbers have the same difference between value and index.
     for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
         first, *rest = (number for _, number in run)
         if len(rest) > 1:
@@ -407,4 +399,4 @@ def _in_words(numbers: Iterable[int]) -> str:
 
 
 Gap = MissingDecision
-"""Its name up to release 0.3.0."""
+"""Legacy alias, used up to release 0.3.0."""

@@ -1,6 +1,12 @@
-"""Checks the rules of each call in its decisions, without the fold. Any reader of the topic could do the same by hand.
+"""Checks per-call invariants for `audit verify`, independently of the processor's decision logic.
 
-It holds a small entry for each call that the processor itself still remembers.
+- `call_seq` numbers a call's decisions from 1, without gaps.
+- A call commits at most once.
+- A result (of a tool or a compensation) is rejected unless it carries the live fence token: the call's current epoch
+  and its incarnation, which distinguishes reuses of a call_id.
+- An accepted result follows a matching dispatch, the decision that told a client to run the tool or compensation.
+
+Memory use is one small entry per call that the processor has not yet expired.
 """
 
 from collections.abc import Callable, Iterable, MutableMapping
@@ -17,7 +23,7 @@ from epochfence.protocol.values import reduced
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
 
 Report = Callable[[FindingKind, str], None]
-"""(kind, detail): report a fault of the current decision."""
+"""Called with (kind, detail) for each violation in the current decision."""
 
 _ACCEPTING: Final = frozenset({Verdict.COMMIT, Verdict.SETTLE})
 _OPENING: Final = frozenset({Verdict.OPEN, Verdict.FENCE})
@@ -26,7 +32,7 @@ _OPENING: Final = frozenset({Verdict.OPEN, Verdict.FENCE})
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class _ReleasingDecision:
-    """The decision that released the live epoch's dispatch, with its offset and the broker's timestamp in ms."""
+    """A dispatch, with the offset and broker timestamp of its decision."""
 
     action: Action
     epoch: int
@@ -54,7 +60,7 @@ class _DecidedCall:
     committed_epoch: int | None = None
     release: _ReleasingDecision | None = None
     release_unknown: bool = False
-    """Whether the call opened before the first decision, and no dispatch was seen since."""
+    """Whether the call opened before the verified range, and its latest dispatch may lie there too."""
 
     def __init__(
         self,
@@ -77,7 +83,7 @@ class _DecidedCall:
 
 
 class CallRules:
-    """Checks the decisions of a partition in order. Call `forget` when the processor forgets calls."""
+    """Checks a partition's decisions in order. Call `evict` when the processor expires calls."""
 
     def __init__(self, on_disk: bool = False) -> None:
         self._calls: MutableMapping[str, _DecidedCall] = new_dict(on_disk)
@@ -91,13 +97,13 @@ class CallRules:
         report: Report,
         opened_before: bool = False,
     ) -> str | None:
-        """Check a decision with its event, offset and timestamp.
+        """Check one decision. Returns the counter name "late_answers" for a stale result, otherwise None.
 
-        `opened_before` says that the call opened before the first decision. Then its first decision here is accepted as
-        it is. Returns "late_answers" if the decision is about an answer outside the live epoch, otherwise None.
+        With `opened_before_range`, the call's earlier history is unavailable, so the first decision seen is trusted.
         """
         if decision.call_seq == 0:
-            return None  # it changes no call
+            # The decision does not belong to any call's history.
+            return None
         if opened_before and decision.call_id not in self._calls:
             self._take_up(decision, offset, timestamp_ms)
             return None
@@ -118,11 +124,9 @@ class CallRules:
         )
 
     def __len__(self) -> int:
-        """The number of remembered calls."""
         return len(self._calls)
 
     def forget(self, call_ids: Iterable[str]) -> None:
-        """The processor has forgotten these calls."""
         for call_id in call_ids:
             self._calls.pop(call_id, None)
 
@@ -135,7 +139,7 @@ class CallRules:
         if decision.call_seq != call.call_seq + 1:
             report(FindingKind.CALL_SEQ_GAP, f"call_seq {decision.call_seq} follows {call.call_seq}")
         if begins and decision.call_seq != 1:
-            # The beginning is missing and was reported. Continue with the state in this decision.
+            # The gap was just reported. Adopt this decision's state to avoid follow-up findings.
             call.live_epoch = decision.live_epoch
             call.committed_epoch = decision.committed_epoch
             if decision.verdict is Verdict.COMMIT:
@@ -143,7 +147,7 @@ class CallRules:
         return call
 
     def _answer(self, call: _DecidedCall, decision: Decision, event: Result | Compensation, report: Report) -> bool:
-        """Check an answer. Returns whether its fence token was not the live one."""
+        """Check a result, and return whether its fence token was stale."""
         live = event.epoch == call.live_epoch and event.incarnation == call.incarnation
         if not live and (decision.verdict is not Verdict.REJECT or decision.reason is Reason.NONE):
             report(
@@ -156,7 +160,7 @@ class CallRules:
         return not live
 
     def _released(self, call: _DecidedCall, event: Result | Compensation, decision: Decision, report: Report) -> None:
-        """Check that the answer is later than the decision that released it. This needs brokers with equal clocks."""
+        """Check that a matching dispatch precedes the result. Assumes that the brokers' clocks are in sync."""
         action = Action.CALL if isinstance(event, Result) else Action.COMPENSATE
         release = call.release
         answered_ms = decision.input.timestamp_ms

@@ -1,10 +1,10 @@
-"""Records without their bodies, as `epochfence archive --without-bodies` leaves them.
+"""Strips user data ("bodies") from records, for `epochfence archive --without-bodies`.
 
-An erased record keeps its offset, its time and its schema, so every reader takes it. It keeps the ids of a call and of
-its tool, its epochs, verdicts and checkpoints. It loses arguments, answers, labels, the text of a remark, and the name
-and the entry of a ledger. No hash of them is left, because a short body could be guessed from it.
+An erased record keeps its offset, timestamp and schema, so every reader can still decode it. It also keeps the call id,
+tool, epochs, verdict and checkpoint. It loses arguments, results, labels, error details, and the names and entries of
+ledgers (append-only lists stored in the log). No hash of them remains, because a short body could be brute-forced.
 
-The id of its event says that a record is erased. So the mark also survives an export and an import.
+Erased records are marked by a suffix on the event id, which survives export and import.
 """
 
 from collections.abc import Iterator, Mapping
@@ -23,26 +23,26 @@ from epochfence.wire.codec import DecisionEncoder, OutputDecoder, encode_event, 
 
 ERASED = "(erased)"
 NOT_RECOMPUTED = "were archived without bodies, so their chain and their fold were not computed again"
-"""The words of a proof about such records."""
+"""Message fragment that verification uses for erased records."""
 _NO_NAME = PREFIX + ERASED
 _encoder = cache(DecisionEncoder)
 
 
 def is_marked(decision: Decision) -> bool:
-    """Whether the decision looks erased. A sender can use such an id too, so a reader also checks the chain."""
+    """Check for the erasure suffix. A client could forge it, so verification also checks the hash chain."""
     return decision.input.event_id.endswith(ERASED)
 
 
 def _erased_id(event_id: str) -> str:
-    """A remark keeps its WHY, because the outcome of a call depends on it."""
+    """Drop the detail from an id of the form `REASON/NONCE DETAIL`. A call's outcome depends on the reason code."""
     why = remark_of(event_id).why
     if why:
+        # 33 = the slash and the 32 hex digits of the nonce.
         return f"{event_id[: len(why) + 33]} {ERASED}"
     return ERASED
 
 
 def erased_event(event: Event) -> Event:
-    """The event without its bodies."""
     event_id = _erased_id(event.event_id)
     if type(event) is ToolCall:
         call_id = _NO_NAME if is_request(event) else event.call_id
@@ -53,10 +53,10 @@ def erased_event(event: Event) -> Event:
 
 
 def erased_decision(decision: Decision) -> Decision:
-    """The decision without its bodies."""
     at = replace(decision.input, event_id=_erased_id(decision.input.event_id))
     sent = decision.dispatch
     if is_about_ledger(decision):
+        # The payload is a header line with the ledger's state, followed by the entry.
         numbers = None
         if decision.payload is not None:
             numbers = decision.payload.partition(b"\n")[0] + b"\n"
@@ -65,13 +65,12 @@ def erased_decision(decision: Decision) -> Decision:
 
 
 def marked(record: LogRecord, decoder: OutputDecoder) -> LogRecord:
-    """A decision that keeps its bodies, with the mark. The log keeps an entry of a ledger without its request."""
+    """Mark a decision as erased but keep its bodies. Used for a retained ledger entry whose request was erased."""
     decision = decoder.decision(record.value)
     return _encoded(record, replace(decision, input=replace(decision.input, event_id=ERASED)))
 
 
 def _encoded(record: LogRecord, decision: Decision) -> LogRecord:
-    """The record with this decision as its value, and its call_id as its key."""
     encoder = _encoder()
     body = encoder.body(replace(decision, decided_at_ms=0, checkpoint=None))
     value = encoder.value(body, encoder.tail(decision.decided_at_ms, decision.checkpoint))
@@ -79,14 +78,14 @@ def _encoded(record: LogRecord, decision: Decision) -> LogRecord:
 
 
 class _ErasureBounds(NamedTuple):
-    """The offset of each topic before which the records are erased, and whether these are all."""
+    """For each topic, the offset below which records are erased."""
 
     offsets: Mapping[str, int]
     are_all: bool
 
 
 class WithoutBodies:
-    """An `Archive` that reads like `whole`, but with its transactions before `before_ms` erased."""
+    """A view of `source` that erases the transactions before `before_ms` as they are read."""
 
     def __init__(self, whole: Archive, before_ms: int) -> None:
         self._whole = whole
@@ -99,7 +98,7 @@ class WithoutBodies:
         self.erases_any = any(ends.offsets for ends in self._ends.values())
 
     def _ends_of(self, number: int, before_ms: int) -> _ErasureBounds:
-        """Where the last transaction of a partition before this time ends, in `decisions` and in each input."""
+        """Find the end offsets of the last transaction before `before_ms`, in `decisions` and each input topic."""
         history = self._whole.partition(number)
         topic = self.facts.decisions_topic
         begin, end = history.bounds(topic)
@@ -112,7 +111,6 @@ class WithoutBodies:
         return _ErasureBounds(offsets, offsets.get(topic, begin) == end)
 
     def partition(self, number: int) -> PartitionHistory:
-        """The records of one partition. The old ones are erased as they are read."""
         return _ErasedHistory(self._whole, number, self._ends[number].offsets)
 
 

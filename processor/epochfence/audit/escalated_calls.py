@@ -1,4 +1,11 @@
-"""The calls that are escalated now. A snapshot or the epoch table gives them, and new decisions keep them current."""
+"""Tracks the calls that currently need an operator, for `watch`, `resolve` and the console.
+
+The initial set comes from the latest snapshot of unfinished calls or, failing that, from the epoch table (the compacted
+topic with each call's state). Tailing the decisions then keeps it current.
+
+A `Story` is the summary of one call. A successful call is rolled back by a separate *undo call*. The two share one
+summary, which is keyed here by the undo call's id, because that is the call that an operator resolves.
+"""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -18,20 +25,19 @@ from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
 from epochfence.wire.errors import DecodeError
 
 _TABLE_BEHIND_MS = 10_000
-"""A transaction writes the table later than its first decision, but by less than this."""
+"""Upper bound on the time between a transaction's first decision and its write to the epoch table."""
 _SAMPLES = 20
 
 
 class NewDecisions:
-    """Reads the decisions that were committed since the last reading. `positions`: the first offset of each
-    partition."""
+    """Tails the decisions topic. `positions` maps each partition to the next offset to read."""
 
     def __init__(self, archive: Archive, positions: Mapping[int, int]) -> None:
         self._archive = archive
         self.positions = dict(positions)
 
     def read(self) -> Iterator[Decision]:
-        """The new decisions, each partition in order. Raises as `read_decisions`, and continues there next time."""
+        """Yield the decisions committed since the last read. After an error, the next read resumes there."""
         topic = self._archive.facts.decisions_topic
         for number, position in self.positions.items():
             history = self._archive.partition(number)
@@ -44,26 +50,25 @@ class NewDecisions:
 
 
 class CallsNeedingAPerson:
-    """The calls that need an operator, as `refresh` last saw them. For the thread of its archive.
+    """The calls that need an operator, as of the last `refresh`. Use it only on the thread that opened `log`.
 
-    Raises ClusterError if the cluster does not answer, and LogError if a record cannot be read.
+    Raises ClusterError if the cluster is unreachable, and LogError if a record is corrupt.
     """
 
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._stories: dict[str, Story] = {}
-        """The stories by the id of the call that an operator resolves."""
         self._changed: dict[str, int] = {}
-        """call_id -> a time at which the call has a decision."""
+        """call_id -> the timestamp of one of its decisions, which limits how far back the log is searched."""
         self._new = NewDecisions(archive, {number: self._begin(number) for number in archive.partitions})
 
     @property
     def stories(self) -> list[Story]:
-        """The call that has waited longest comes first."""
+        """The escalated calls, longest-waiting first."""
         return sorted(self._stories.values(), key=lambda story: story.changed_at_ms)
 
     def _begin(self, number: int) -> int:
-        """Note the calls of a partition. Returns the offset from which on the decisions must be read."""
+        """Load a partition's escalated calls, and return the offset at which to start tailing."""
         listed = read_listed_stories(self._archive, number) if isinstance(self._archive, ClusterArchive) else None
         if listed is None:
             return self._read_table(number)
@@ -72,7 +77,7 @@ class CallsNeedingAPerson:
         return listed.read_from
 
     def _read_table(self, number: int) -> int:
-        """Note the table's calls. Returns the offset from which decisions may be newer than the table."""
+        """Queue the table's escalated calls for loading. Returns the first decision offset that it may not reflect."""
         archive = self._archive
         written_ms = 0
         for record, call in unfinished_calls(archive, number):
@@ -89,7 +94,7 @@ class CallsNeedingAPerson:
         return max(history.bounds(topic).earliest, offset_at(history, topic, max(0, written_ms - _TABLE_BEHIND_MS)))
 
     def refresh(self, on_ok: Callable[[str], None] = lambda call_id: None) -> None:
-        """Read the new decisions. `on_ok` gets the id of each call whose compensation was answered with OK."""
+        """Apply the new decisions. `on_ok` receives the id of each call whose compensation reported OK."""
         for decision in self._new.read():
             if decision.outcome is Outcome.OK:
                 on_ok(decision.call_id)
@@ -104,29 +109,33 @@ class CallsNeedingAPerson:
         self._changed.clear()
 
     def read_stories(self, call_ids: Collection[str], since_ms: int) -> list[Story]:
-        """The present stories of calls that had a decision at `since_ms` or later. They need not be waiting."""
+        """Read current summaries of these calls, escalated or not, if they have a decision since `since_ms`."""
         return read_stories(self._archive, call_ids, max(0, since_ms - CLOCKS_DIFFER_MS))
 
     def _continue_story(self, decision: Decision) -> bool:
-        """Add a decision to the story of a waiting call. Returns whether there is such a call, and it still waits.
+        """Apply a decision to a cached summary. Returns whether the call is cached and still escalated.
 
-        A fence tries an undo for days, and each try must not cause a reading of these days.
+        A failing undo is retried for days, so rereading the call's history on every attempt would be too slow.
         """
         story = self._stories.get(decision.call_id)
         if story is None:
             return False
-        if story.undo_call_id is not None:  # it is made of two calls, so it is only read again after a change
+        # A summary merged from two calls cannot apply decisions, so only its failure details are updated.
+        if story.undo_call_id is not None:
             still_waits = state_after(decision) in (None, State.NEEDS_A_PERSON)
             newest = Story.of(decision.call_id, [decision])
             if newest.undo_failed_at_ms is not None:
                 story = self._stories[decision.call_id] = replace(story, undo_failed_at_ms=newest.undo_failed_at_ms)
-            if newest.undo_error:  # its group must be the one in which `resolve --cause` finds it
+            # Calls are grouped by their latest error, which must match what `resolve --cause` sees.
+            if newest.undo_error:
                 updated = replace(story, undo_error=newest.undo_error, undo_failure=newest.undo_failure)
                 self._stories[decision.call_id] = updated
         elif decision.seq <= story.seq:
-            return True  # the story was read further than the new decisions
+            # The summary already includes this decision.
+            return True
         elif still_waits := story.is_about(decision):
-            story = self._stories[decision.call_id] = replace(story)  # another thread may be showing it
+            # Copy before mutating: another thread may be rendering it.
+            story = self._stories[decision.call_id] = replace(story)
             story.take(decision)
             still_waits = story.state is State.NEEDS_A_PERSON
         if not still_waits:
@@ -135,8 +144,11 @@ class CallsNeedingAPerson:
 
 
 def unfinished_calls(archive: Archive, number: int) -> Iterator[tuple[LogRecord, CallRecord | None]]:
-    """The records of a partition's table, each with its call if it has one. Closed calls without a late effect may be
-    left out. A later record replaces an earlier one with its key. Raises LogError if a record cannot be read."""
+    """Yield a partition's epoch table as (record, decoded call). The call is None for tombstones and checkpoints.
+
+    Later records supersede earlier ones with the same key. Closed calls without a late effect may be omitted. Raises
+    LogError if a record is corrupt.
+    """
     history = archive.partition(number)
     topic = archive.facts.table_topic
     decoder = OutputDecoder(archive.lookup)
@@ -156,9 +168,9 @@ def unfinished_calls(archive: Archive, number: int) -> Iterator[tuple[LogRecord,
 
 
 def tools_without_undo(archive: Archive, calls: Iterable[tuple[str | None, str, int]]) -> set[str]:
-    """The tools that have no undo, judged by the newest of these calls of each: (tool, call_id, a time in its life).
+    """Return the tools whose newest call in `calls` has no undo, or an empty set if the log is unreadable.
 
-    The set is empty if the log cannot be read.
+    Each call is given as (tool, call_id, any timestamp within its lifetime).
     """
     newest = {tool: (call_id, at_ms) for tool, call_id, at_ms in sorted(calls, key=lambda call: call[2])}
     samples = dict(list(newest.values())[:_SAMPLES])

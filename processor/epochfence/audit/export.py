@@ -1,7 +1,10 @@
-"""Exports a range of the topics into files: whole transactions, their inputs, and the data to verify them.
+"""Implements `epochfence audit export`: copies a range of the log into Avro files that can be verified offline.
 
-It reads a partition in this order: the epoch table, the decisions, the inputs. So each is complete in what follows. It
-holds a block of a file in memory, and changes nothing on the cluster.
+An export has one file per topic-partition, and a manifest that is written last. It contains only whole transactions,
+each of which ends with a checkpoint (the input offsets and hash chain at that point).
+
+The processor may be running, so each partition is read in this order: epoch table (the current state of each call),
+decisions, inputs. Whatever one of them refers to is then present in the next.
 """
 
 import os
@@ -36,10 +39,9 @@ from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
 
 _LOOK_BACK = 256
-"""To find the checkpoint before a range, it first reads this many offsets, and then eight times as many each time."""
 
 Progress = Callable[[int, str, int], None]
-"""(partition, topic without prefix, records written). It is called now and then."""
+"""Called periodically with (partition, topic without prefix, records written)."""
 _PROGRESS_EVERY = 2_000
 
 
@@ -50,14 +52,14 @@ def export(
     progress: Progress = lambda partition, topic, records: None,
     on_unknown_schema: Callable[[str], None] = lambda name: None,
 ) -> Manifest:
-    """Write the topics, or a part of them, into a new or empty directory.
+    """Export the log, or the requested part of it, into a new or empty directory.
 
-    A range is extended to whole transactions. If it ends before the log does, the export has no epoch table, because
-    the table belongs to the end of the log, and no inputs without a decision.
+    The range is widened to whole transactions. If it has an upper bound, the export omits undecided inputs and the
+    epoch table, which reflects the end of the log.
 
-    Raises UsageError if the directory is not empty or cannot be written, or a partition does not exist; ClusterError if
-    the cluster does not answer; LogError if records are deleted during the export or the checkpoint before the range is
-    damaged.
+    Raises UsageError if the directory is not empty or not writable, or the partition does not exist; ClusterError if
+    the cluster is unreachable; LogError if records are deleted during the export or the checkpoint before the range is
+    corrupt.
     """
     asked = asked or RequestedRange()
     if asked.partition is not None and asked.partition not in archive.partitions:
@@ -102,7 +104,7 @@ def _make_empty(directory: Path) -> None:
 
 
 class _NotingLookup:
-    """Keeps the registry's answers, because an export must be readable without the registry."""
+    """Records the schemas fetched from the registry, because an export must be readable without it."""
 
     def __init__(self, lookup: SchemaLookup, on_unknown: Callable[[str], None]) -> None:
         self._on_unknown = on_unknown
@@ -125,7 +127,7 @@ class _NotingLookup:
 
 
 class _ExportWriters:
-    """The files of the export."""
+    """Writes the Avro files and collects their manifest entries."""
 
     def __init__(self, directory: Path, lookup: SchemaLookup, progress: Progress) -> None:
         self._directory = directory
@@ -134,7 +136,7 @@ class _ExportWriters:
         self.written: list[ExportedFile] = []
 
     def write(self, topic: str, partition: int, bounds: Bounds, records: Iterable[LogRecord]) -> None:
-        """Write one file. `topic` has no prefix. The last record may come after `bounds`."""
+        """Write one file. `topic` has no prefix. `records` may run past `bounds` to complete a transaction."""
         path = self._directory / file_path(topic, partition)
         path.parent.mkdir(exist_ok=True)
         encoder = RecordEncoder(topic, self._lookup)
@@ -173,13 +175,11 @@ class _PartitionExport:
         self._facts = archive.facts
         self._begins_after: Checkpoint | None = None
         self._last: Checkpoint | None = None
-        """The checkpoint of the last decision."""
         self._table_seq: int | None = None
         self.rules_version = 1
 
     @property
     def described(self) -> ExportedPartition:
-        """The beginning and the end of the partition."""
         begins_after = None
         if self._begins_after is not None:
             begins_after = standing_of(self._begins_after)
@@ -194,7 +194,6 @@ class _PartitionExport:
         )
 
     def run(self) -> "_PartitionExport":
-        """Write the files of the partition. Returns itself."""
         to_the_end = self._asked.until_ms is None and self._asked.to_offset is None
         table = self._history.bounds(self._facts.table_topic)
         if to_the_end:
@@ -205,14 +204,15 @@ class _PartitionExport:
             read_to = table.high_watermark
             last_seq = self._last.seq
             if has_lost_its_end(self._history, self._facts.table_topic, read_to, self._table_seq, last_seq):
-                self._table_seq = last_seq  # a reader of the files reports the missing records
+                # Store the seq that the table should have, so that verifying the export reports the loss.
+                self._table_seq = last_seq
         for number, (topic, name) in enumerate(zip(self._facts.input_topics, INPUT_TOPICS, strict=True)):
             bounds = self._input_bounds(number, topic, to_the_end)
             self._files.write(name, self._number, bounds, self._history.read(topic, *bounds))
         return self
 
     def _table(self, bounds: Bounds) -> Iterator[LogRecord]:
-        """The records of the epoch table. Also stores its checkpoint."""
+        """Yield the epoch table's records, then set `_table_seq` from its checkpoint."""
         stands: bytes | None = None
         for record in self._history.read(self._facts.table_topic, *bounds):
             if record.key == CHECKPOINT_KEY:
@@ -222,7 +222,7 @@ class _PartitionExport:
             self._table_seq = OutputDecoder(self._archive.lookup).checkpoint(stands).seq
 
     def _range(self) -> Bounds:
-        """The wanted decisions, from the beginning of a transaction on."""
+        """Return the offsets to export, widened back to a transaction boundary, and set the start checkpoint."""
         asked = self._asked
         topic = self._facts.decisions_topic
         earliest, end = self._history.bounds(topic)
@@ -245,7 +245,7 @@ class _PartitionExport:
         return Bounds(before[0] + 1, max(start, stop))
 
     def _last_checkpoint(self, earliest: int, before: int) -> tuple[int, Checkpoint] | None:
-        """The last checkpoint before an offset that seals a run, and the offset of its decision."""
+        """Return (offset, checkpoint) for the last valid checkpoint before `end_offset`. Scans a growing window."""
         back = _LOOK_BACK
         while before > earliest:
             newest = None
@@ -259,7 +259,7 @@ class _PartitionExport:
         return None
 
     def _decisions(self, bounds: Bounds) -> Iterator[LogRecord]:
-        """All records of `decisions`, including void ones. Notes the newest rules, and the last sealing checkpoint."""
+        """Yield every record of `decisions`, valid or not, while tracking `rules_version` and the end checkpoint."""
         head = None
         if self._begins_after is not None:
             head = Head(self._begins_after.seq, self._begins_after.chain.decisions)
@@ -271,7 +271,7 @@ class _PartitionExport:
             yield logged.record
 
     def _input_bounds(self, number: int, topic: str, to_the_end: bool) -> Bounds:
-        """The offsets of an input that the decisions answer. `to_the_end` includes records without a decision."""
+        """Return the input offsets that the exported decisions cover, plus any undecided ones if `is_open_ended`."""
         earliest, end = self._history.bounds(topic)
         first = earliest if self._begins_after is None else max(earliest, self._begins_after.inputs[number].next_offset)
         first = min(first, end)

@@ -1,9 +1,9 @@
-"""Writes and reads the files of an export. Each record of a topic is one datum.
+"""Reads and writes the Avro container files of an export. Each log record is one Avro datum.
 
-`value` is what an Avro tool shows, and `raw` has the original bytes. `raw` is left out if `value` gives the same bytes
-again: then the original is C3 01, the fingerprint of this program's schema, and the bytes of `value`. It is kept for
-other schemas and framings, and for values that do not decode. Headers are left out, because the chain does not cover
-them.
+The log's hash chain covers the exact bytes of each record, so an export must reproduce them. A datum has a decoded
+`value`, for ordinary Avro tools, and the original bytes in `raw`. `raw` is null in the common case where the original
+equals `C3 01` + schema fingerprint + the encoding of `value`. It is stored for other schemas and framings, and for
+undecodable values. Kafka headers are omitted, because the chain does not cover them.
 """
 
 import json
@@ -31,8 +31,8 @@ from epochfence.wire.schemas import EVENT_SCHEMAS, load_schema
 from epochfence.wire.varint import read_branch, read_length, read_long, write_long
 
 # ---- Avro object container files --------------------------------------------------------------------------------
-# The bytes of each datum are written and read unchanged, because the chain covers bytes. An Avro library would decode
-# them into dictionaries. Every implementation has the codec deflate.
+# Implemented by hand, because Avro libraries decode each datum into a dict and we need its exact bytes. The codec is
+# deflate, which every Avro implementation supports.
 
 
 _MAGIC = b"Obj\x01"
@@ -41,26 +41,24 @@ CODEC = "deflate"
 _BLOCK_BYTES = 256 << 10
 """The size of a block before compression."""
 _MAX_BLOCK_BYTES = 128 << 20
-"""The largest block that is read. A record has at most 8 MiB, once as a value and once raw."""
+"""Size limit when reading a block. A record is at most 8 MiB, but may be stored twice (`value` and `raw`)."""
 _READ_AHEAD = 1 << 20
 _HEAD_BYTES = 20
-"""The head of a block: two numbers with at most ten bytes each."""
+"""A block header is two varints (record count and length) of at most ten bytes each."""
 
 
 class Written(NamedTuple):
-    """The result of writing a file."""
-
     records: int
     size_bytes: int
     sha256: str
 
 
 class ContainerWriter:
-    """Writes one file. It holds a block in memory. Raises OSError for a failure of the disk."""
+    """Writes an Avro container file, buffering one block at a time."""
 
     def __init__(self, file: BinaryIO, schema: Mapping[str, Any]) -> None:
         text = json.dumps(schema).encode()
-        # It comes from the schema, so that the same records give the same file.
+        # Derived from the schema instead of random, so that exports are reproducible.
         self._sync = sha256(text).digest()[:_SYNC_BYTES]
         self._file = file
         self._hash = sha256()
@@ -72,21 +70,20 @@ class ContainerWriter:
         self._write(_MAGIC + write_long(len(metadata)) + entries + write_long(0) + self._sync)
 
     def append(self, datum: bytes) -> None:
-        """Write the Avro bytes of one datum."""
         self._block.append(datum)
         self._block_bytes += len(datum)
         if self._block_bytes >= _BLOCK_BYTES:
             self._flush()
 
     def end(self) -> Written:
-        """Write the last block."""
         self._flush()
         return Written(self._records, self._size_bytes, self._hash.hexdigest())
 
     def _flush(self) -> None:
         if not self._block:
             return
-        compressor = zlib.compressobj(wbits=-15)  # without zlib's header, as Avro has it
+        # Avro uses raw deflate, without the zlib header.
+        compressor = zlib.compressobj(wbits=-15)
         packed = compressor.compress(b"".join(self._block)) + compressor.flush()
         self._write(write_long(len(self._block)) + _bytes(packed) + self._sync)
         self._records += len(self._block)
@@ -104,7 +101,7 @@ def _bytes(data: bytes) -> bytes:
 
 
 class AvroBlock(NamedTuple):
-    """A block of data. It begins at `position` in the file."""
+    """A decompressed block. `position` is its byte position in the file."""
 
     position: int
     records: int
@@ -112,7 +109,7 @@ class AvroBlock(NamedTuple):
 
 
 class ContainerReader:
-    """Reads one such file. It holds a block in memory. Raises LogError for any other file."""
+    """Reads an Avro container file one block at a time. Raises LogError if it is malformed."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -127,7 +124,7 @@ class ContainerReader:
         self.schema: Any = schema
 
     def _header(self, data: bytes) -> dict[bytes, bytes]:
-        """Read the file's metadata, and note its sync marker and the position of its first block."""
+        """Return the file's metadata, and set the sync marker and the position of the first block."""
         metadata = {}
         i = len(_MAGIC)
         if data[:i] != _MAGIC:
@@ -146,7 +143,6 @@ class ContainerReader:
         return metadata
 
     def blocks(self, position: int) -> Iterator[AvroBlock]:
-        """The blocks from `position` on."""
         with self._path.open("rb", buffering=_READ_AHEAD) as file:
             file.seek(position)
             while head := file.read(_HEAD_BYTES):
@@ -183,7 +179,7 @@ def _read_bytes(data: bytes, i: int) -> tuple[bytes, int]:
     return data[i : i + length], i + length
 
 
-# ---- a record as a datum ----------------------------------------------------------------------------------------
+# ---- record encoding -------------------------------------------------------------------------------------------------
 
 
 VALUE_SCHEMAS: dict[str, tuple[str, ...]] = {
@@ -199,7 +195,6 @@ _ONE = write_long(1)
 
 
 def record_schema(topic: str) -> dict[str, Any]:
-    """The schema of a topic's file."""
     name = "".join(word.capitalize() for word in topic.split("-"))
     fields: list[dict[str, Any]] = [
         {"name": "offset", "type": "long", "doc": "In its partition of the topic."},
@@ -237,7 +232,7 @@ class RecordEncoder:
         ]
 
     def __call__(self, record: LogRecord) -> bytes:
-        """The datum of a record. Raises ClusterError if the source of the writer's schema does not answer."""
+        """Encode a record as a datum. Raises ClusterError if its writer schema cannot be fetched."""
         raw, branch, body = self._value(record)
         return b"".join(
             (
@@ -252,10 +247,11 @@ class RecordEncoder:
         )
 
     def _value(self, record: LogRecord) -> tuple[bytes | None, bytes, bytes]:
+        """Return the `raw` field, and the union branch and Avro body of the `value` field."""
         value = record.value
         if value is None or (self._is_input and is_oversize(record.key, value)):
             return value, _NULL, b""
-        # If the header names one of this program's schemas, use that; otherwise the first one that fits.
+        # Use the first schema that decodes the value, starting with the one whose header matches.
         for branch, schema, header, decoder in sorted(
             self._schemas, key=lambda candidate: not value.startswith(candidate[2])
         ):
@@ -275,10 +271,10 @@ def _nullable(data: bytes | None) -> bytes:
 
 
 class RecordDecoder:
-    """Decodes the records of one file, byte for byte, in any version of the schemas."""
+    """Restores the original records of one file byte for byte, whichever schema version wrote them."""
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
-        """Raises ValueError for the schema of another file."""
+        """Raises ValueError if `schema` is not an export schema."""
         try:
             names = [field["name"] for field in schema["fields"]]
             branches = schema["fields"][-1]["type"][1:]
@@ -289,7 +285,7 @@ class RecordDecoder:
             raise ValueError("its schema is not that of an export")
 
     def records(self, block: AvroBlock) -> Iterator[LogRecord]:
-        """The records of a block. Raises DecodeError if its bytes do not fit the schema."""
+        """Yield the block's records. Raises DecodeError if the bytes do not match the schema."""
         data = block.data
         i = 0
         try:

@@ -1,4 +1,9 @@
-"""The file manifest.json of an export: its files, their ranges, and the chain at their ends."""
+"""The schema, reader and writer of an export's manifest.json.
+
+The manifest lists each Avro file with its offset range and SHA-256. For each partition it stores the checkpoint (the
+processor's state at the end of a transaction) that precedes the export, and the final value ("head") of the hash chain
+over decisions and inputs. Verification replays from the former and must arrive at the latter.
+"""
 
 import json
 from pathlib import Path
@@ -26,7 +31,7 @@ _Sha256 = Field(pattern="^[0-9a-f]{64}$")
 _RegistryId = Annotated[str, Field(pattern="^[0-9]{1,10}$")]
 _PLACE_CHARACTERS = 80
 _MAX_PARTITIONS = 1_000_000
-"""More than a cluster has."""
+"""A sanity limit, above that of any real cluster."""
 
 
 class _ManifestPart(BaseModel):
@@ -58,7 +63,7 @@ class ExportedFile(_ManifestPart):
 
     @property
     def path(self) -> Path:
-        """The path in the directory of the export."""
+        """The path relative to the export directory."""
         return file_path(self.topic, self.partition)
 
 
@@ -115,7 +120,7 @@ class Manifest(_ManifestPart):
     files: list[ExportedFile]
 
     def facts(self) -> TopicFacts:
-        """The facts of the topics."""
+        """Return the names, ids and partition count of the exported topics."""
         return TopicFacts(
             input_topics=tuple(self.prefix + topic for topic in INPUT_TOPICS),
             input_topic_ids=tuple(self.topic_ids[topic] for topic in INPUT_TOPICS),
@@ -126,7 +131,7 @@ class Manifest(_ManifestPart):
         )
 
     def extent(self, partition: ExportedPartition) -> Extent:
-        """The beginning and the end of a partition."""
+        """Return the part of the partition's history that the export covers."""
         begins_after = None
         if partition.begins_after is not None:
             begins_after = self._checkpoint(partition.begins_after)
@@ -153,12 +158,12 @@ class Manifest(_ManifestPart):
 
 
 def file_path(topic: str, partition: int) -> Path:
-    """The path of a partition's file in the directory of the export."""
+    """Return the path of a topic-partition's file, relative to the export directory."""
     return Path(topic) / f"{partition}.avro"
 
 
 def can_be_noted(checkpoint: Checkpoint, facts: TopicFacts) -> bool:
-    """Whether the checkpoint has valid values. Otherwise it is damaged, and `audit verify` reports it."""
+    """Whether the checkpoint is well-formed enough for a manifest. `audit verify` reports those that are not."""
     numbers = (checkpoint.seq, *(position.next_offset for position in checkpoint.inputs))
     return (
         tuple(position.topic for position in checkpoint.inputs) == facts.input_topics
@@ -168,13 +173,12 @@ def can_be_noted(checkpoint: Checkpoint, facts: TopicFacts) -> bool:
 
 
 def head_of(checkpoint: Checkpoint) -> ManifestHead:
-    """The chain at a checkpoint."""
     chain = checkpoint.chain
     return ManifestHead(seq=checkpoint.seq, decisions=chain.decisions.hex(), inputs=chain.inputs.hex())
 
 
 def standing_of(checkpoint: Checkpoint) -> StatedCheckpoint:
-    """A checkpoint without the values that the manifest states once for all."""
+    """Convert a checkpoint, dropping the topic metadata, which the manifest stores only once."""
     return StatedCheckpoint(
         head=head_of(checkpoint),
         next_offsets=[position.next_offset for position in checkpoint.inputs],
@@ -185,7 +189,7 @@ def standing_of(checkpoint: Checkpoint) -> StatedCheckpoint:
 
 
 def write_manifest(directory: Path, manifest: Manifest) -> None:
-    """Write the manifest completely or not at all. Raises OSError."""
+    """Write the manifest atomically and durably. Raises OSError."""
     replace_file(directory / NAME, manifest.model_dump_json(indent=2) + "\n", durable=True)
 
 
@@ -231,7 +235,7 @@ def _version(path: Path, text: str) -> Any:
 
 
 def _check(path: Path, manifest: Manifest) -> None:
-    """Raise UsageError if the export has newer rules, or if its partitions, files and topics do not fit together."""
+    """Raise UsageError for a newer rules version, or if the partitions, files and topics are inconsistent."""
     if manifest.rules_version > RULES_VERSION:
         raise UsageError(
             f"{path}: its decisions were made under rules_version {manifest.rules_version}, and this version knows "
@@ -241,7 +245,7 @@ def _check(path: Path, manifest: Manifest) -> None:
     if not numbers:
         raise UsageError(f"{path} is damaged: it names no partition")
     places = [(file.topic, file.partition) for file in manifest.files]
-    # The export has no table if the range ends before the log.
+    # The epoch table is optional: exports with an upper bound omit it.
     needed = {(topic, number) for topic in (*INPUT_TOPICS, DECISIONS) for number in numbers} | {(SCHEMAS, 0)}
     allowed = needed | {(EPOCH_TABLE, number) for number in numbers}
     ids = set(CALL_TOPICS) - {EPOCH_TABLE}

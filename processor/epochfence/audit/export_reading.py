@@ -1,7 +1,10 @@
-"""Reads an export or an archive folder like the topics of a cluster, and a log with its archive as one chain.
+"""Reads exported and archived records through the same read-only interface (`Archive`) as a live log.
 
-Before the first record of a file, its SHA-256 is compared with the manifest. It holds a block in memory, and the
-positions of the blocks that it has read, so that a later read can begin there.
+- `ExportSource` reads one export: a directory with a manifest and one Avro file per topic-partition.
+- `SegmentedArchive` reads the consecutive exports ("segments") that `epochfence archive` writes.
+- `LogWithArchive` joins these segments and the live log into one history.
+
+Each file's SHA-256 is checked against the manifest before its first read. Files are streamed one block at a time.
 """
 
 import hashlib
@@ -63,7 +66,6 @@ class DirectoryArchive:
             file.check()
 
     def partition(self, number: int) -> PartitionHistory:
-        """The exported records of one partition. Raises UsageError for a partition that was not exported."""
         if number not in self.partitions:
             there = ", ".join(map(str, self.partitions))
             raise UsageError(f"partition {number} is not in the export, which has {there or 'none'}")
@@ -71,7 +73,7 @@ class DirectoryArchive:
 
 
 class _PartitionFiles:
-    """The records of one partition."""
+    """One partition of an export. A topic that was not exported reads as empty."""
 
     def __init__(self, prefix: str, number: int, files: Mapping[tuple[str, int], "_ExportFileReader"]) -> None:
         self._prefix = prefix
@@ -82,14 +84,12 @@ class _PartitionFiles:
         return self._files.get((topic.removeprefix(self._prefix), self._number))
 
     def bounds(self, topic: str) -> Bounds:
-        """The offsets that the export has of a topic. A topic that was not exported is empty."""
         file = self._file(topic)
         if file is None:
             return _NOTHING
         return file.bounds
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """The records from offset `start` to before `end`. Raises LogError if the file differs from the manifest."""
         file = self._file(topic)
         if file is None:
             return iter(())
@@ -103,7 +103,7 @@ class _ExportFileReader:
         self.bounds = Bounds(manifest.first_offset, manifest.next_offset)
         self._container: ContainerReader | None = None
         self._blocks: list[tuple[int, int]] = []
-        """(first offset, position) of the known blocks, without a gap from the first one on."""
+        """(first offset, byte position) of each block seen so far, so that later reads can seek."""
         try:
             there = self._path.stat()
         except OSError as error:
@@ -115,12 +115,13 @@ class _ExportFileReader:
             raise LogError(f"{self._path} has {size} bytes, and the manifest says {manifest.size_bytes}")
 
     def read(self, start: int, end: int) -> Iterator[LogRecord]:
-        """The records from offset `start` to before `end`."""
+        """Yield the records with offsets in [start, end). Raises LogError if the file contradicts the manifest."""
         container = self.check()
         try:
             decoder = RecordDecoder(container.schema)
         except ValueError as error:
             raise LogError(f"{self._path}: {error}") from None
+        # Seek to the last indexed block that starts at or before `start`.
         known = bisect_right(self._blocks, (start, sys.maxsize)) - 1
         if known >= 0:
             offset, position = self._blocks[known]
@@ -154,12 +155,11 @@ class _ExportFileReader:
             raise LogError(f"{self._path} has {count} records, and the manifest says {self._manifest.records}")
 
     def _remember_block(self, offset: int, position: int) -> None:
-        """Remember where a block begins, so that a later read can start there."""
         if not self._blocks or position > self._blocks[-1][1]:
             self._blocks.append((offset, position))
 
     def check(self) -> ContainerReader:
-        """The file, checked once. Raises LogError if its SHA-256 differs, or it is no Avro file."""
+        """Return the container, verifying its SHA-256 on first use. Raises LogError if the file is corrupt."""
         if self._container is not None:
             return self._container
         try:
@@ -177,7 +177,7 @@ class _ExportFileReader:
 
 
 class _ExportedSchemas:
-    """A `SchemaLookup` that finds other writers' schemas in the files of an export."""
+    """A `SchemaLookup` over the writer schemas stored in an export."""
 
     def __init__(self, file: _ExportFileReader, registered: Mapping[int, str]) -> None:
         self._file = file
@@ -185,7 +185,6 @@ class _ExportedSchemas:
         self._known: dict[str, str] | None = None
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
-        """The JSON text of the schema, or None."""
         if self._known is None:
             self._known = {}
             for record in self._file.read(*self._file.bounds):
@@ -195,18 +194,16 @@ class _ExportedSchemas:
         return self._known.get(fingerprint_key(fingerprint))
 
     def by_registry_id(self, schema_id: int) -> str | None:
-        """The JSON text of the schema, or None."""
         return self._registered.get(schema_id)
 
 
-# ---- an archive folder ------------------------------------------------------------------------------------------
-# `epochfence archive` writes *segments* into the folder: exports named 000001, 000002, and so on. Each begins where
-# the one before it ends. The log begins within the last segment or at its end. If bodies are erased (erasure.py), the
-# name gets an ending. Of several folders with one number, the last in the order of names counts.
+# ---- archive segments ------------------------------------------------------------------------------------------------
+# Segments are directories named 000001, 000002, and so on. Each starts where the previous one ends, and the live log
+# starts within the last segment or at its end. Erasing a segment's payloads (erasure.py) creates a copy with a suffix.
+# If several directories share a number, the one that sorts last is current.
 
 
 def segment_name(number: int, erased_before_ms: int | None = None, *, is_all_erased: bool = False) -> str:
-    """The name of a segment's folder."""
     ending = ""
     if erased_before_ms is not None:
         ending = f"-erased-before-{erased_before_ms:013}"
@@ -214,7 +211,6 @@ def segment_name(number: int, erased_before_ms: int | None = None, *, is_all_era
 
 
 def segment_number(path: Path) -> int:
-    """The number in a segment's name."""
     return int(path.name[:_DIGITS])
 
 
@@ -223,17 +219,17 @@ def _named_like_segments(folder: Path) -> list[Path]:
 
 
 def segments_in(folder: Path) -> list[Path]:
-    """The segments of a folder, oldest first."""
+    """Return the current version of each segment, oldest first."""
     return list({segment_number(path): path for path in _named_like_segments(folder)}.values())
 
 
 def outdated_segments_in(folder: Path) -> set[Path]:
-    """The segments that have a successor with fewer bodies."""
+    """Return the segments that an erased copy has replaced."""
     return set(_named_like_segments(folder)) - set(segments_in(folder))
 
 
 class ArchiveFolder:
-    """An `Archive` that reads the segments of a folder as one chain, without their log.
+    """An `Archive` that concatenates the segments in a directory, without the live log.
 
     Raises UsageError if this version cannot read a segment, and LogError if a file is incomplete.
     """
@@ -254,11 +250,10 @@ class ArchiveFolder:
         self.first = first
 
     def partition(self, number: int) -> PartitionHistory:
-        """The records of one partition, from the oldest segment to the newest."""
         return _Segments(self, number)
 
     def segments(self) -> Iterator[tuple[Path, DirectoryArchive]]:
-        """The segments that the folder has now. Each is opened when it is needed."""
+        """List the directory afresh, and open each segment lazily."""
         for path in segments_in(self._folder):
             segment = self._opened(path)
             if segment.facts != self.facts:
@@ -267,14 +262,14 @@ class ArchiveFolder:
 
 
 class _Segments:
-    """The records of one partition in the segments."""
+    """One partition across all segments."""
 
     def __init__(self, folder: ArchiveFolder, number: int) -> None:
         self._folder = folder
         self._number = number
 
     def earliest(self, topic: str) -> int:
-        """A retention may have deleted events before they were archived. Then the topic begins after the last gap."""
+        """Return the first offset after the last gap. Kafka retention can delete inputs before they are archived."""
         earliest, end = self._folder.first.partition(self._number).bounds(topic)
         if topic not in self._folder.facts.input_topics:
             return earliest
@@ -290,7 +285,7 @@ class _Segments:
         return Bounds(self.earliest(topic), last.partition(self._number).bounds(topic).high_watermark)
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
-        """The offset of the first record at or after a time. It searches the newest segment that begins before it."""
+        """Return the offset of the first record at or after `timestamp_ms`."""
         for _, segment in reversed(list(self._folder.segments())):
             history = segment.partition(self._number)
             first = next(history.read(topic, *history.bounds(topic)), None)
@@ -299,7 +294,7 @@ class _Segments:
         return self.earliest(topic)
 
     def read(self, topic: str, start: int, end: int, *, to_the_end: bool = False) -> Iterator[LogRecord]:
-        """Raises LogError if a segment is missing. With `to_the_end` the segments must reach `end`."""
+        """Raises LogError if a segment is missing or, with `require_complete`, if the segments stop before `end`."""
         start = max(start, self.earliest(topic))
         if start >= end:
             return
@@ -318,7 +313,7 @@ class _Segments:
 
 
 class LogWithArchive:
-    """An `Archive` that reads the archived records of a log, and then the records that the log still has."""
+    """An `Archive` that reads a log's archived records, followed by its live ones."""
 
     def __init__(self, log: Archive, folder: ArchiveFolder) -> None:
         self.log = log
@@ -331,7 +326,6 @@ class LogWithArchive:
         }
 
     def partition(self, number: int) -> PartitionHistory:
-        """The records of one partition, in the folder and in the log."""
         old = _Segments(self._folder, number)
         own = self.log.partition(number)
         if isinstance(own, FileHistory):
@@ -341,7 +335,7 @@ class LogWithArchive:
 
 
 class _Joined(Generic[Own]):
-    """One partition: its archived records (`old`), followed by the records in the log (`own`)."""
+    """One partition of a `LogWithArchive`."""
 
     def __init__(self, old: _Segments, own: Own, facts: TopicFacts) -> None:
         self._old = old
@@ -349,7 +343,7 @@ class _Joined(Generic[Own]):
         self._own: Own = own
 
     def _with_old(self, topic: str, own: Bounds) -> Bounds:
-        """The log's own bounds of a topic, with the beginning of the archive if no gap lies between them."""
+        """Extend the live bounds back to the start of the archive, unless retention left a gap between them."""
         if topic not in (self._facts.decisions_topic, *self._facts.input_topics):
             return own
         old = self._old.bounds(topic)
@@ -365,7 +359,7 @@ class _Joined(Generic[Own]):
         return self._old.read(topic, start, end, to_the_end=True)
 
     def _both(self, topic: str, start: int, end: int, own: Callable[[int], Iterator[LogRecord]]) -> Iterator[LogRecord]:
-        """The archived records of a range, and then what `own` reads from the offset at which the log begins."""
+        """Yield the archived part of the range, then the rest from `read_live(start_offset)`."""
         bounds = self._own.bounds(topic)
         begin = bounds.earliest
         if start < begin and self._with_old(topic, bounds).earliest < begin:
@@ -388,21 +382,19 @@ class _Joined(Generic[Own]):
 
 
 class _JoinedCluster(_Joined[KafkaHistory]):
-    """A joined partition of a cluster. It also says where open transactions begin."""
-
     def stable_end(self, topic: str) -> int:
         return self._own.stable_end(topic)
 
 
 class _JoinedFile(_Joined[FileHistory]):
-    """A joined partition of a file. Its searches by key or content return all archived records of their range."""
+    """A joined partition of a log file. Searches filter only the live records, and return all archived ones."""
 
     def __init__(self, old: _Segments, own: FileHistory, log: Archive) -> None:
         super().__init__(old, own, log.facts)
         self._decoder = OutputDecoder(log.lookup)
 
     def _archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """A record that the file has kept replaces the archive's copy, which may have lost its bodies."""
+        """Prefer the records that the log file retained, because the archived copies may have been erased."""
         kept = self._own.kept(topic, start, end)
         waiting = next(kept, None)
         for record in super()._archived(topic, start, end):
@@ -412,7 +404,8 @@ class _JoinedFile(_Joined[FileHistory]):
                 yield record
             elif waiting.key == record.key:
                 yield waiting
-            else:  # only an erased ledger has another key
+            else:
+                # The keys differ only for a ledger record whose name was erased in the archive.
                 yield marked(waiting, self._decoder)
 
     def with_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
@@ -429,7 +422,7 @@ class _JoinedFile(_Joined[FileHistory]):
 
 
 def with_its_archive(archive: Archive) -> Archive:
-    """A log with its archived records. If their folder is gone, it warns and returns the log alone."""
+    """Join a log with its archived records, if any. If their directory is missing, warn and return the log alone."""
     path = None
     if isinstance(archive, FileArchive | ClusterArchive):
         path = archive.archive_folder
@@ -445,11 +438,12 @@ def with_its_archive(archive: Archive) -> Archive:
 
 
 def open_cluster(settings: Settings | None = None) -> Archive:
-    """The topics of a cluster or of a file, with their archive. Without `settings` those in force apply.
+    """Open the configured Kafka cluster or log file for reading, including its archived records.
 
-    They come from epochfence.toml and the EPOCHFENCE_… variables. If they name no log, it is the file in the user's
-    data folder, if there is one; a local broker must be named. Raises UsageError if there is none or a topic is
-    missing, ClusterError if the cluster does not answer.
+    `settings` default to epochfence.toml and the EPOCHFENCE_… variables. If they specify no log, the file in the user's
+    data directory is used. A local broker is not detected automatically.
+
+    Raises UsageError if there is no log or a topic is missing, and ClusterError if the cluster is unreachable.
     """
     if settings is None:
         settings = load_settings()
@@ -463,7 +457,7 @@ def open_cluster(settings: Settings | None = None) -> Archive:
 
 
 def open_export(directory: Path | str) -> Archive:
-    """An export in a directory, or the segments of an archive. It needs no cluster.
+    """Open an export, or a directory of archive segments. No cluster is needed.
 
     Raises UsageError if this version cannot read the export, LogError if a file is incomplete.
     """

@@ -1,4 +1,8 @@
-"""Says where an export can be imported. `audit export` prints it, so that nobody finds out after a disaster."""
+"""Checks whether an export can be restored into Kafka or a log file.
+
+`audit export` prints these warnings, so that an unusable backup is noticed before it is needed. Decisions refer to
+input events by offset, so an import must reproduce every input offset, including the gaps left by Kafka transactions.
+"""
 
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -12,12 +16,15 @@ _NAMED = 3
 
 
 def offsets_without_record(manifest: Manifest) -> int:
-    """The offsets of the inputs that senders' transactions have taken, with markers and aborted records."""
+    """Count the input offsets occupied by transaction markers and aborted records."""
     return sum(file.next_offset - file.records for file in _inputs(manifest))
 
 
 def why_not_into_kafka(archive: Archive, manifest: Manifest) -> str | None:
-    """The one gap that import_writer.py cannot repeat is a single offset before the first record."""
+    """Return why the export cannot be imported into Kafka, or None.
+
+    The importer can reproduce any offset gap except a gap of exactly one before the first record.
+    """
     for file in _inputs(manifest):
         if file.records != file.next_offset:
             records = archive.partition(file.partition).read(manifest.prefix + file.topic, 0, 2)
@@ -27,7 +34,7 @@ def why_not_into_kafka(archive: Archive, manifest: Manifest) -> str | None:
 
 
 def import_advice(directory: Path, manifest: Manifest, unknown_schemas: Collection[str]) -> Iterator[str]:
-    """A line for each obstacle. `unknown_schemas` are the writers' schemas that it has not found."""
+    """Yield a line for each limitation. `unknown_schemas` are the writer schemas that the export could not resolve."""
     archive = DirectoryArchive(directory)
     missing = lacking(archive, archive.partitions) or list(_missing_records(manifest))
     if missing:

@@ -1,7 +1,9 @@
-"""Shows the records that a planner without epochs would have written for the same events, call by call.
+"""Compares the log with a simulated last-writer-wins planner, to show what fencing has prevented.
 
-Such a planner writes a late success back after the call was released: a ghost write. This reads only `decisions`. It
-holds the state of each call_id in memory, and the calls that differ.
+That naive planner has no epochs and applies every event as it arrives. If a booking times out, is undone ("released"),
+and then reports a late success, the planner records it as held again. This is a *ghost write*.
+
+Only `decisions` is read. Memory holds one state per call_id, plus the calls that differ.
 """
 
 from collections.abc import Iterable
@@ -17,13 +19,13 @@ from epochfence.simulation.last_writer import LastWriter, NaiveState
 from epochfence.wire.routing import partition_of
 
 GHOSTS_OF_A_CALL = 20
-"""At most this many ghost writes of a call are kept. All are counted."""
+"""Further ghost writes are counted but not stored."""
 
 _COMMITTED_RESULTS = {Outcome.SUCCESS: NaiveState.HELD, Outcome.FAILURE: NaiveState.FAILED}
 
 
 class GhostWrite(NamedTuple):
-    """A success that would have been written after a release, with the decision about it."""
+    """A late success that the naive planner would have applied, with the processor's actual verdict on it."""
 
     seq: int
     position: Position
@@ -35,7 +37,7 @@ class GhostWrite(NamedTuple):
 
 @dataclass
 class LastWriterCall:
-    """A call with a ghost write, or with another final state than the committed one."""
+    """A call that has a ghost write, or whose simulated final state differs from the committed one."""
 
     partition: int
     call_id: str
@@ -43,10 +45,10 @@ class LastWriterCall:
     """The seq of its first ghost write, or otherwise of its last decision."""
     count: int = 0
     ghosts: list[GhostWrite] = field(default_factory=list)
-    """The first GHOSTS_OF_A_CALL of them."""
+    """The first MAX_GHOSTS_PER_CALL of its `count` ghost writes."""
     naive_end: NaiveState | None = None
     committed_end: NaiveState | None = None
-    """The committed outcome as a state of the last writer; None without a commit."""
+    """The real outcome, expressed as a `NaiveState`. None if the call has not committed."""
 
     @property
     def ends_otherwise(self) -> bool:
@@ -56,18 +58,18 @@ class LastWriterCall:
 
 @dataclass
 class LastWriterWins:
-    """The result for all calls."""
+    """The result of the simulation."""
 
     prefix: str
     partitions: tuple[int, ...]
     lacks: list[str] = field(default_factory=list)
-    """The missing parts of the log, in a few words each."""
+    """Descriptions of any data missing from the log."""
     decisions: int = 0
     calls: int = 0
     """The number of call_ids."""
     rejected: int = 0
     accepted: int = 0
-    """The number of ghost writes whose event was accepted here."""
+    """`rejected` and `accepted` count the ghost writes by the processor's actual verdict."""
     differing: list[LastWriterCall] = field(default_factory=list)
     """In the order of their first ghost writes."""
 
@@ -77,7 +79,7 @@ class LastWriterWins:
         return self.rejected + self.accepted
 
     def to_json(self) -> dict[str, Any]:
-        """All of it. Times are milliseconds since 1970 by the broker's clock."""
+        """Serialize the result. Times are broker timestamps in Unix ms."""
         return {
             "type": "what_if",
             "prefix": self.prefix,
@@ -115,9 +117,9 @@ def last_writer_wins(
     *,
     call_id: str | None = None,
 ) -> LastWriterWins:
-    """Run a planner without epochs on a range of the log: all partitions, some, or one call.
+    """Simulate a planner without epochs over a time range, optionally limited to some partitions or one call.
 
-    Raises LogError for a decision that is missing or cannot be read, ClusterError if the cluster does not answer.
+    Raises LogError if a decision is missing or corrupt, and ClusterError if the cluster is unreachable.
     """
     numbers = tuple(archive.partitions if partitions is None else partitions)
     if call_id is not None:
@@ -130,7 +132,7 @@ def last_writer_wins(
 
 
 class _PartitionRun:
-    """Applies the rule "the last writer wins" to one partition, and adds the differences to `result`."""
+    """Simulates one partition and adds the differences to `result`."""
 
     def __init__(self, number: int, result: LastWriterWins, call_id: str | None) -> None:
         self._number = number
@@ -139,7 +141,7 @@ class _PartitionRun:
         self._naive = LastWriter()
         self._ghosts: dict[str, LastWriterCall] = {}
         self._committed: dict[str, tuple[int, NaiveState]] = {}
-        """For each call_id the seq of the last decision with a commit, and its outcome."""
+        """call_id -> (seq of the latest decision, real outcome), for committed calls."""
 
     def run(self, decisions: Iterable[Decided]) -> None:
         for decided in decisions:
@@ -148,7 +150,7 @@ class _PartitionRun:
         self._end()
 
     def _take_decision(self, decided: Decided) -> None:
-        """Give the event to the planner without epochs, and remember how the real call has ended."""
+        """Feed the event to the naive planner, and track the call's real outcome."""
         decision = decided.decision
         call_id = decided.decision.call_id
         if decision.is_question or is_about_ledger(decision):
@@ -163,10 +165,10 @@ class _PartitionRun:
         elif decision.committed_outcome in _COMMITTED_RESULTS:
             self._committed[call_id] = (decision.seq, _COMMITTED_RESULTS[decision.committed_outcome])
         elif decision.status is not None:
-            self._committed.pop(call_id, None)  # a new incarnation without a commit
+            # Not committed. Any stored outcome belongs to an earlier use of this call_id.
+            self._committed.pop(call_id, None)
 
     def _note_ghost_write(self, decided: Decided) -> None:
-        """Count a ghost write, and keep the first few of each call as examples."""
         decision = decided.decision
         at = decided.decision.input
         if decision.verdict is Verdict.REJECT:

@@ -1,6 +1,9 @@
-"""The state of every call in a range of the log, to count and to list them. Each call counts once.
+"""A temporary index of the state of every call in a range of the log, for reports, searches and the console.
 
-Only open calls are in memory. The others are in a temporary database, which SQLite moves to the disk when it grows.
+Running calls are held in memory. The others go into a temporary SQLite database, which spills to disk as it grows.
+
+A call is identified by its call_id and incarnation, since ids can be reused after they expire. A successful call and
+the separate *undo call* that rolls it back are counted as one call.
 """
 
 import pickle
@@ -21,11 +24,12 @@ from epochfence.stories.sentences import is_named, reason_of
 
 _AT_ONCE = 2_000
 _SHORT_ID_CHARACTERS = 60
-"""The undo of an id up to this length has no hash in its id."""
+"""Up to this length, the id of a call's undo is simply UNDO_PREFIX + call_id, so it need not be stored."""
 _COLUMNS = "call_id, incarnation, tool, state, reason, unchecked, finished, at_ms"
-# Most calls simply succeed, and get a short row in `done`. The view `calls` joins each success with the call that
-# undoes it, as `CallView.with_undo` does. An undo counts alone only if its success is outside of the range.
-# An expired id may have several successes. An undo belongs to the last one that began before it.
+# Tables: `done` has a compact row per plain success (most calls), `running` the calls in flight, `others` all remaining
+# calls with their pickled view, and `marked` the matches of a text search.
+# Views: `undos` assigns each undo call to the last success with that id that started before it. `calls` merges the two,
+# like `CallView.with_undo`. An undo call gets its own row only if its success is outside the range.
 _SCHEMA = f"""
 PRAGMA journal_mode = OFF;
 CREATE TABLE done (call_id, tool, at_ms, undo_id);
@@ -54,19 +58,18 @@ CREATE VIEW calls ({_COLUMNS}) AS
 
 
 class Wanted(NamedTuple):
-    """Conditions on a call. None allows every value."""
+    """Conditions that a call must meet. The defaults match every call."""
 
     tool: str | None = None
     state: State | None = None
     unanswered: bool = False
-    """Only calls whose tool has not said how it ended, and which no operator has closed."""
+    """Only calls whose tool has reported no definite result, and which no operator has closed."""
     finished: bool = False
-    """Only calls that were in doubt, and that a fence has finished or kept."""
+    """Only calls whose outcome was in doubt, and that were then completed or kept instead of undone."""
     unresolved: bool = False
     """Only calls that are being undone or escalated."""
 
     def fits(self, call: CallView) -> bool:
-        """Whether the call meets the conditions."""
         return (
             (self.tool is None or is_named(call.tool, self.tool))
             and self.state in (None, call.state)
@@ -77,7 +80,7 @@ class Wanted(NamedTuple):
 
 
 class Group(NamedTuple):
-    """The calls of one tool that are in one state for one reason. `example` is the id of the newest."""
+    """The calls that share a tool, state and reason. `example` is the id of the newest."""
 
     tool: str
     state: State
@@ -87,9 +90,9 @@ class Group(NamedTuple):
 
 
 class Overview:
-    """Give `take` the decisions of each partition in order. For one thread. As a context manager it closes at the end.
+    """Pass each partition's decisions to `add` in order, then query. A context manager; not thread-safe.
 
-    Its methods raise UsageError if the temporary folder is full.
+    Methods raise UsageError if the temporary directory is full.
     """
 
     def __init__(self) -> None:
@@ -98,7 +101,6 @@ class Overview:
         self._db.executescript(_SCHEMA)
         self._running: dict[str, CallView] = {}
         self._others: dict[tuple[str, int], CallView] = {}
-        """The changed calls that are not in the database yet."""
         self._done: list[tuple[str, str, int, str | None]] = []
 
     def __enter__(self) -> "Overview":
@@ -108,13 +110,14 @@ class Overview:
         self._db.close()
 
     def take(self, decision: Decision) -> None:
-        """Add the next decision. A call counts if a decision in the range has changed its state."""
+        """Apply the next decision. A call is indexed only if its state changes within the range."""
         if decision.status is None:
             return
         if decision.committed_outcome is Outcome.SUCCESS:
             if decision.verdict is not Verdict.COMMIT:
                 return
-            if finished_by(decision) is None:  # most calls, so they take the short way
+            # Fast path for a plain success.
+            if finished_by(decision) is None:
                 self._take_success(decision)
                 return
         key = decision.call_id, -1 if decision.incarnation is None else decision.incarnation
@@ -132,7 +135,7 @@ class Overview:
             self._write()
 
     def _set_aside(self, key: tuple[str, int], unused: int) -> None:
-        """A cancelled call has no incarnation, so an earlier one with its id needs another key."""
+        """Move an earlier call to a unique key. All calls cancelled before opening share the incarnation -1."""
         if key in self._others:
             self._others[key[0], unused] = self._others.pop(key)
         self._rows("UPDATE others SET incarnation = ? WHERE call_id = ? AND incarnation = ?", unused, *key)
@@ -147,14 +150,15 @@ class Overview:
             self._write()
 
     def _continued(self, key: tuple[str, int], decision: Decision) -> CallView | None:
-        """The view that the decision continues. A running one is removed from memory."""
+        """Return the existing view of the decision's call, if any, and remove it from `_running`."""
         if decision.call_seq == 1:
             return None
         call = self._running.pop(decision.call_id, None) or self._others.get(key)
         if call is not None:
             return call
         rows = self._rows("SELECT view FROM others WHERE call_id = ? AND incarnation = ?", *key)
-        return pickle.loads(rows[0][0]) if rows else None  # only this object has written it
+        # Safe to unpickle: only this object writes to the database.
+        return pickle.loads(rows[0][0]) if rows else None
 
     def _write(self) -> None:
         others = ((*key, *_columns_of(call)) for key, call in self._others.items())
@@ -185,18 +189,18 @@ class Overview:
     # ---- counts -----------------------------------------------------------------------------------------------------
 
     def by_tool(self) -> dict[str, Counter[State]]:
-        """The calls of each tool by state. The tool with most calls comes first."""
+        """Count each tool's calls by state, busiest tool first."""
         tools: dict[str, Counter[State]] = {}
         for tool, state, count in self._query("SELECT tool, state, count(*) FROM calls GROUP BY 1, 2"):
             tools.setdefault(tool, Counter())[State(state)] = count
         return dict(sorted(tools.items(), key=lambda pair: (-pair[1].total(), pair[0])))
 
     def span_ms(self) -> int:
-        """The time from the beginning of the first call to the beginning of the last one."""
+        """Return the time between the starts of the first and the last call."""
         return int(self._query("SELECT ifnull(max(at_ms) - min(at_ms), 0) FROM calls")[0][0])
 
     def over_time(self, width_ms: int) -> dict[int, Counter[State]]:
-        """The calls by state, for each interval of this width in which calls began. The key is its first ms."""
+        """Count calls by start time and state. Keys are the start times of the non-empty buckets."""
         buckets: dict[int, Counter[State]] = {}
         statement = "SELECT at_ms / ?, state, count(*) FROM calls GROUP BY 1, 2 ORDER BY 1"
         for number, state, count in self._query(statement, width_ms):
@@ -204,7 +208,8 @@ class Overview:
         return buckets
 
     def groups(self) -> list[Group]:
-        """The calls that are neither running nor simply done, in groups. Calls that need an operator come first."""
+        """Group the calls that are neither running nor plain successes. Escalated calls come first."""
+        # With max(), SQLite takes the bare column call_id from the row that has the maximum.
         statement = (
             "SELECT tool, state, reason, count(*), call_id, max(at_ms) FROM calls WHERE reason != '' GROUP BY 1, 2, 3"
         )
@@ -212,16 +217,16 @@ class Overview:
         return sorted(groups, key=lambda group: (-list(State).index(group.state), -group.calls, group))
 
     def forget(self, before_ms: int) -> None:
-        """Drop the calls that began before this time and do not run any more."""
+        """Drop the calls that started before `before_ms` and are no longer running."""
         self._query("DELETE FROM done WHERE at_ms < ?", before_ms)
         self._rows("DELETE FROM others WHERE at_ms < ?", before_ms)
 
-    # ---- lists ------------------------------------------------------------------------------------------------------
+    # ---- search ------------------------------------------------------------------------------------------------------
 
     def mark(self, marks: Iterable[tuple[str, int, bool]]) -> tuple[int, int]:
-        """Mark calls that a search has found: (call_id, time, whether the text is a whole word there).
+        """Store text search matches, given as (call_id, timestamp_ms, is_whole_word).
 
-        Returns the number of marked calls, and how many of them have the whole word.
+        Returns the number of matching calls, and how many of them have a whole-word match.
         """
         statement = (
             "INSERT INTO marked VALUES (?, ?, ?) ON CONFLICT DO UPDATE "
@@ -231,13 +236,15 @@ class Overview:
         return tuple(self._rows("SELECT count(*), ifnull(sum(is_whole_word), 0) FROM marked")[0])
 
     def newest_marked(self, most: int, *, whole_word: bool) -> list[tuple[str, int]]:
-        """(call_id, time) of the newest marked calls."""
+        """Return (call_id, timestamp_ms) for the newest text matches."""
         statement = "SELECT call_id, at_ms FROM marked WHERE is_whole_word >= ? ORDER BY 2 DESC LIMIT ?"
         return self._rows(statement, whole_word, most)
 
     def newest(self, wanted: Wanted, most: int, *, whole_word: bool | None) -> tuple[list[tuple[str, int]], int]:
-        """(call_id, time) of the newest wanted calls, and the number of all. Unless `whole_word` is None, only marked
-        calls count."""
+        """Return (call_id, timestamp_ms) for the newest calls that pass the filter, and the total count.
+
+        `whole_word` True requires a whole-word text match, False any text match, and None no match.
+        """
         chosen = (
             "FROM calls WHERE (?1 IS NULL OR state = ?1) AND (unchecked OR NOT ?2) AND (finished OR NOT ?5)"
             f" AND (state IN ('{State.BEING_UNDONE}', '{State.NEEDS_A_PERSON}') OR NOT ?6)"
@@ -252,7 +259,7 @@ class Overview:
 
 
 def _columns_of(call: CallView) -> tuple[object, ...]:
-    """The columns of `others` after its key."""
+    """Return the non-key columns of a row in `others`."""
     own = call.tool, call.state, reason_of(call), call.is_unchecked, call.is_finished, call.began_ms
     return *own, is_undo(call.call_id), undo_id(call.call_id) if call.is_success else None, pickle.dumps(call)
 

@@ -1,4 +1,8 @@
-"""Reads the inputs of misconfigured senders: those that were rejected, and those beyond the pinned partition count."""
+"""Finds and groups the input records of misconfigured producers, for `audit rejected`, reports and `doctor`.
+
+There are two sources: records that the processor rejected through the sender's fault, and *stray* records. Strays are
+in partitions that were added after the partition count was pinned, so they never get a decision.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -27,11 +31,11 @@ _BATCH = 1_000
 _REJECT = list(Verdict).index(Verdict.REJECT)
 
 Ranges = Mapping[tuple[str, int], Bounds]
-"""Offsets by topic and partition: of `decisions`, and of the extra partitions of the inputs."""
+"""The offsets to scan per (topic, partition): in `decisions`, and in input partitions with stray records."""
 
 
 class RejectedInput(NamedTuple):
-    """`event` is None if it is undecodable or deleted. `decision` is None in an extra partition."""
+    """`event` is None if the record is undecodable or deleted. `decision` is None for a stray record."""
 
     kind: RejectionKind
     call_id: str
@@ -45,13 +49,12 @@ def _live_log(archive: Archive) -> Archive:
 
 
 def strays_of(archive: Archive) -> list[StrayRecords]:
-    """The extra partitions with records. Only a cluster can have them."""
     log = _live_log(archive)
     return log.stray_records() if isinstance(log, ClusterArchive) else []
 
 
 def ranges_in(archive: Archive, within: TimeRange = ALL_TIME) -> Ranges:
-    """The offsets of a range of time. They end before open transactions, so reading them does not wait."""
+    """Map a time range to offsets, capped at the last stable offset so that open transactions do not block reads."""
     histories = {(archive.facts.decisions_topic, number): archive.partition(number) for number in archive.partitions}
     for topic, number, _ in strays_of(archive):
         histories[topic, number] = _live_log(archive).partition(number)
@@ -65,12 +68,11 @@ def ranges_in(archive: Archive, within: TimeRange = ALL_TIME) -> Ranges:
 
 
 def newest_of(ranges: Ranges, offsets: int) -> Ranges:
-    """At most the last `offsets` of each range."""
     return {place: Bounds(max(start, end - offsets), end) for place, (start, end) in ranges.items()}
 
 
 def read_rejected(archive: Archive, ranges: Ranges) -> Iterator[RejectedInput]:
-    """The rejected inputs in these ranges. It skips damage, which `verify` reports. Raises ClusterError."""
+    """Yield the rejected inputs in `ranges`. Corrupt decisions are left to `audit verify`. Raises ClusterError."""
     for (topic, number), bounds in ranges.items():
         if topic != archive.facts.decisions_topic:
             yield from _read_strays(_live_log(archive), topic, number, bounds)
@@ -91,7 +93,7 @@ def _sender_faults(archive: Archive, number: int, bounds: Bounds) -> Iterator[De
 
 
 def _may_be_rejection(record: LogRecord) -> bool:
-    """Reads only up to the verdict, which follows seq, call_id and call_seq."""
+    """Check the verdict without decoding the whole record. In Avro it follows seq, call_id and call_seq."""
     value = record.value or b""
     if not value.startswith(frame("decision")):
         return True
@@ -132,7 +134,7 @@ class RejectionGroup:
     newest: Input
     count: int = 0
     call_ids: list[str] = field(default_factory=list)
-    """The last few that were read."""
+    """The most recently read examples."""
 
     def __str__(self) -> str:
         records = "1 record" if self.count == 1 else f"{self.count:,} records"
@@ -142,13 +144,12 @@ class RejectionGroup:
         return f"{self.kind.reason}: {records} from {sender}, the newest at {place}.{calls} Fix: {self.fix}"
 
     def to_json(self) -> dict[str, Any]:
-        """The group as JSON data."""
         facts = {"count": self.count, "newest_ms": self.newest.timestamp_ms, "call_ids": self.call_ids}
         return {**self.kind._asdict(), **facts, "fix": self.fix}
 
 
 def add_to_groups(groups: dict[RejectionKind, RejectionGroup], rejected: RejectedInput, partition_count: int) -> None:
-    """Count an input in its group."""
+    """Count an input in its group. Beyond MAX_KINDS groups, senders are no longer distinguished."""
     kind = rejected.kind
     if kind not in groups and len(groups) >= MAX_KINDS:
         kind = kind.without_sender()
@@ -164,5 +165,5 @@ def add_to_groups(groups: dict[RejectionKind, RejectionGroup], rejected: Rejecte
 
 
 def named(call_ids: Iterable[str]) -> str:
-    """Senders' ids as a list that is safe to print."""
+    """Join untrusted call ids, truncated and escaped for a terminal."""
     return ", ".join(printable(call_id[:_ID_CHARACTERS]) for call_id in call_ids)

@@ -1,7 +1,9 @@
-"""Finds the effects that only a rejected input has reported.
+"""Finds side effects that the processor missed because it rejected the Result that reported them.
 
-The fold never sees a Result that is misrouted or undecodable, or has a wrong incarnation. So it cannot undo the effect,
-and the call may read "undone" or "failed" while the effect stands. Sending the Result again, correctly, repairs that.
+A Result is not applied to its call if it is misrouted or undecodable, or has the wrong incarnation (the number that
+distinguishes reuses of a call_id). For example, a booking times out and is undone, then succeeds late, but its Result
+goes to the wrong partition. The call shows as "undone" although the booking exists. Resending the Result correctly
+triggers another undo.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -27,35 +29,36 @@ class EffectState(StrEnum):
     """What the log knows about the effect that a rejected Result has reported."""
 
     MAY_STAND = "may stand"
-    """No undo has begun after it. Sending the Result again starts one."""
+    """No undo has started since the Result. Resending it starts one."""
     NO_CALL = "no such call"
-    """The call never opened or is forgotten, so only an operator can undo the effect."""
+    """The call never opened or has expired, so only an operator can undo the effect."""
     COVERED = "covered"
-    """The call's own outcome covers it: a committed success, or an undo that begins after it."""
+    """No action is needed, for example because the call committed a success or an undo started afterwards."""
     NOT_CHECKED = "not checked"
 
 
 class RejectedSuccess(NamedTuple):
-    """A rejected Result that reports a possible effect, or cannot be read. `result` is the event to send again."""
+    """A rejected Result that is unreadable or reports a possible effect. `result` is the event to resend."""
 
     rejected: RejectedInput
     result: Result
     state: EffectState = EffectState.NOT_CHECKED
 
     def to_json(self) -> dict[str, Any]:
-        """The facts as JSON data, without the payload."""
+        """Serialize without the payload."""
         at = self.rejected.at
         place = {"partition": at.partition, "offset": at.offset, "timestamp_ms": at.timestamp_ms}
         return {"call_id": self.result.call_id, "effect": str(self.state), **self.rejected.kind._asdict(), **place}
 
 
 def reported_success(rejected: RejectedInput) -> RejectedSuccess | None:
-    """None if the input reports no effect. A record of `results` that cannot be read counts as UNKNOWN."""
+    """Return None if the input reports no effect. An unreadable record in `results` counts as outcome UNKNOWN."""
     at = rejected.at
     said = rejected.event if isinstance(rejected.event, Result) else rejected.decision
     if not at.topic.endswith("results") or not rejected.call_id or (said and said.outcome is Outcome.FAILURE):
         return None
     name = f"rejected at {at.partition}@{at.offset}"
+    # A stand-in for an unreadable record, with epoch 1 and incarnation -1. `_classify_effect` fills in the latter.
     result = Result(name, rejected.call_id, 1, -1, name, Outcome.UNKNOWN, None, "audit rejected", at.timestamp_ms)
     if isinstance(said, Result):
         result = replace(said, epoch=max(1, said.epoch or 1), execution_id=said.execution_id or name)
@@ -64,13 +67,11 @@ def reported_success(rejected: RejectedInput) -> RejectedSuccess | None:
 
 @dataclass
 class _Incarnation:
-    """What the fold has decided about one incarnation of a call."""
-
     last: Decision
     is_forgotten: bool = False
     result_offsets: set[int] = field(default_factory=set)
     results: set[tuple[str | None, Outcome | None]] = field(default_factory=set)
-    """The execution_id and outcome of each Result that the call's record has taken notice of."""
+    """The (execution_id, outcome) of each Result that was applied to the call."""
     undo_began_ms: dict[str, int] = field(default_factory=dict)
     """When each compensation key was first dispatched. A compensator may skip a later dispatch of that key."""
 
@@ -83,6 +84,7 @@ class _Incarnation:
             self.undo_began_ms.setdefault(decision.dispatch.idempotency_key, decision.input.timestamp_ms)
 
     def covers(self, success: RejectedSuccess) -> bool:
+        """Whether the call succeeded, is still running, has seen this Result, or started an undo after it."""
         at = success.rejected.at
         if self.last.committed_outcome is Outcome.SUCCESS or self.last.status is Status.INFLIGHT:
             return True
@@ -94,9 +96,9 @@ class _Incarnation:
 
 
 def _incarnations(decisions: Iterable[Decision]) -> dict[int, _Incarnation]:
-    """The incarnations of a call_id, oldest first, from its decisions in its own partition."""
     found: dict[int, _Incarnation] = {}
     for decision in decisions:
+        # Either shows that the processor no longer knew the call_id.
         if decision.call_seq == 1 or decision.reason is Reason.UNKNOWN_CALL:
             for earlier in found.values():
                 earlier.is_forgotten = True
@@ -106,7 +108,7 @@ def _incarnations(decisions: Iterable[Decision]) -> dict[int, _Incarnation]:
 
 
 def _judged(success: RejectedSuccess, incarnations: dict[int, _Incarnation] | None) -> RejectedSuccess:
-    """The success with its state. A Result that names none of the incarnations is taken for one about the newest."""
+    """Return `success` with its state set. A Result with an unknown incarnation is attributed to the newest one."""
     if incarnations is None:
         return success
     if not incarnations:
@@ -126,10 +128,10 @@ class Rejections:
     groups: dict[RejectionKind, RejectionGroup] = field(default_factory=dict)
     successes: list[RejectedSuccess] = field(default_factory=list)
     is_complete: bool = False
-    """False if the archive's `stop` has ended the reading."""
+    """False if the read was cancelled by the log's stop callback."""
 
     def warnings(self, log_options: str) -> Iterator[tuple[EffectState, str]]:
-        """A sentence that names the calls of each state in which an operator must act."""
+        """Yield a warning for each state that needs an operator. `log_options` are added to suggested commands."""
         listing = f"epochfence audit rejected {log_options}".strip()
         sending = f"epochfence send {log_options}".strip()
         advice = {
@@ -147,7 +149,6 @@ class Rejections:
                 yield state, f"a possible success was rejected for {named(calls[:_NAMED_CALLS])}{more}. {what_to_do}"
 
     def to_json(self) -> dict[str, Any]:
-        """The groups and the successes as JSON data."""
         return {
             "groups": [group.to_json() for group in self.groups.values()],
             "successes": [success.to_json() for success in self.successes],
@@ -155,7 +156,7 @@ class Rejections:
 
 
 def read_rejections(archive: Archive, ranges: Ranges, call_ids: Collection[str] | None = None) -> Rejections:
-    """The rejections in these ranges, of all calls or of some. Raises ClusterError, or LogError for damage."""
+    """Collect the rejections in `ranges`, optionally only for `call_ids`. Raises ClusterError or LogError."""
     found = Rejections()
     with suppress(Stopped):
         for rejected in read_rejected(archive, ranges):
@@ -171,7 +172,7 @@ def read_rejections(archive: Archive, ranges: Ranges, call_ids: Collection[str] 
 
 
 def _decisions_about(archive: Archive, successes: Sequence[RejectedSuccess]) -> dict[str, list[Decision]]:
-    """The decisions of each call whose partition the archive has. Most calls have opened shortly before."""
+    """Read the decisions of each affected call, omitting calls whose partition is unavailable."""
     by_partition: dict[int, set[str]] = {}
     for success in successes:
         call_id = success.result.call_id
@@ -180,6 +181,7 @@ def _decisions_about(archive: Archive, successes: Sequence[RejectedSuccess]) -> 
     found: dict[str, list[Decision]] = {}
     for number in by_partition.keys() & archive.partitions.keys():
         wanted = by_partition[number]
+        # Most calls opened shortly before the rejection. Scan the whole partition only for the others.
         for since_ms in (max(0, first_ms - CLOCKS_DIFFER_MS), None):
             found |= {call_id: [] for call_id in wanted}
             for decision in decisions_with_keys(archive, number, set(map(str.encode, wanted)), since_ms):

@@ -1,13 +1,15 @@
-"""Makes an incident report for a range of the log: the decisions, the problems, and the calls to look at.
+"""Builds the incident report of `epochfence audit report`: statistics and problem calls for a time range.
 
-The range is in the broker's time of the decisions. The numbers come from `decisions` in the range alone, so the
-report works after inputs were deleted. Calls that opened before the range are counted separately, and durations that
-began before it are not measured.
+All counts come from one pass over the decisions in the range, so a report works even after inputs were deleted. Memory
+use is one entry per call. Durations are measured between the broker timestamps of two *input* events, so a stalled
+processor does not inflate them. Durations that started before the range are not measured.
 
-A duration is the time between two *inputs*, by the broker's timestamps. For a late result these are the event that
-fenced its epoch and the result. So a pause of the processor makes no result late.
+The report lists:
 
-It holds an entry for each call of the range in memory.
+- Late results, which arrived after their epoch (attempt) was fenced off by a newer one.
+- Orphaned effects: rejected results that indicate a possible side effect.
+- Unsettled calls, whose orphaned effect still awaits compensation, and escalated calls, which await an operator.
+- Ghost writes: late successes that a simulated last-writer-wins planner would have applied after the undo.
 """
 
 import heapq
@@ -45,20 +47,19 @@ WIDTHS_MS = (
     *(_MINUTE, 5 * _MINUTE, 10 * _MINUTE, 30 * _MINUTE, _HOUR, 3 * _HOUR, 6 * _HOUR, 12 * _HOUR),
     *(_DAY, 7 * _DAY, 28 * _DAY, 364 * _DAY),
 )
-"""The widths of buckets. Each is a multiple of the one before, so buckets can be joined. After the last one they
-double."""
+"""Each width is a multiple of the previous one, so buckets can be merged. Beyond the last, widths double."""
 MAX_BUCKETS = 60
 
 
 class Bucket(NamedTuple):
-    """The decisions from `start_ms` on, for one width."""
+    """The decision counts of one time interval."""
 
     start_ms: int
     counts: Counts
 
 
 class Buckets:
-    """Counts over time. The buckets begin with a millisecond, and grow if there would be more than MAX_BUCKETS."""
+    """A histogram of decisions over time. Buckets start 1 ms wide, and widen to stay within MAX_BUCKETS."""
 
     def __init__(self) -> None:
         self.width_ms = WIDTHS_MS[0]
@@ -100,16 +101,15 @@ _SIGNIFICANT = 3
 
 
 class Distribution:
-    """A distribution of times in ms. It keeps three digits of each (all below a second), and the exact extremes."""
+    """A distribution of durations in ms, rounded to three significant digits. The maximum is exact."""
 
     def __init__(self) -> None:
         self._counts: Counter[int] = Counter()
         self.count = 0
         self.max_ms: int | None = None
-        """The longest time, or None."""
 
     def add(self, duration_ms: int) -> None:
-        """Count a time."""
+        """Record a duration."""
         self._counts[_rounded(duration_ms)] += 1
         self.count += 1
         if self.max_ms is None:
@@ -118,7 +118,7 @@ class Distribution:
             self.max_ms = max(self.max_ms, duration_ms)
 
     def percentile(self, percent: int) -> int | None:
-        """The percentile by nearest rank, or None without times."""
+        """Return the nearest-rank percentile, or None if the distribution is empty."""
         if self.max_ms is None:
             return None
         rank = max(1, -(-self.count * percent // 100))
@@ -148,11 +148,10 @@ def _rounded(duration_ms: int) -> int:
 
 
 SLOWEST = 10
-"""The number of slowest calls in the report."""
 
 
 class CallName(NamedTuple):
-    """A call in one incarnation. `incarnation` and `tool` are None if the range does not show them."""
+    """Identifies a call. `incarnation` distinguishes reuses of a call_id. None means not seen in the range."""
 
     partition: int
     call_id: str
@@ -161,17 +160,16 @@ class CallName(NamedTuple):
 
 
 class Noted(NamedTuple):
-    """A call with a problem: how often it occurred in the range, and its last decision."""
+    """How many `times` a problem occurred for one call, with the seq and broker timestamp of the last occurrence."""
 
     call: CallName
     times: int
     seq: int
     timestamp_ms: int
-    """The broker's timestamp of that decision."""
 
 
 class Late(NamedTuple):
-    """A call with late results: their number, and the longest measured delay."""
+    """A call with late results. `times` counts them, and `latest_ms` is the longest measured delay."""
 
     call: CallName
     times: int
@@ -180,26 +178,26 @@ class Late(NamedTuple):
 
 
 class WaitingCall(NamedTuple):
-    """A call that waits for an answer or an operator at the end of the range."""
+    """A call that is waiting for a result or an operator at the end of the range."""
 
     call: CallName
     status: Status | None
     live_epoch: int
     since_ms: int
-    """The broker's timestamp of the decision that began this."""
+    """The broker timestamp of the decision that started the wait."""
     for_ms: int
-    """Until the report's `as_of_ms`."""
+    """The length of the wait, up to the report's `as_of_ms`."""
     since_before: bool
-    """Whether this began before the range. Then `since_ms` is its first decision in the range."""
+    """Whether the wait may predate the range. If so, `since_ms` is the call's first decision in the range."""
 
 
 class NotFinal(NamedTuple):
-    """Calls of a tool with `orphans=REPORT` that had a success after the compensator's OK."""
+    """A tool's calls that succeeded after their compensation, although `orphans=REPORT` declared it final."""
 
     tool: str | None
     calls: int
     sources: tuple[str, ...]
-    """The senders of the committed Compensations, as far as these are in the range and exist."""
+    """The senders of those Compensations, where the events are in the range and still exist."""
 
 
 class Slow(NamedTuple):
@@ -218,17 +216,17 @@ class LateResults:
     by_outcome: Counter[Outcome] = field(default_factory=Counter)
     lateness: Distribution = field(default_factory=Distribution)
     unmeasured: int = 0
-    """Results whose fence came before the range."""
+    """Results whose delay is unknown, because their epoch was fenced before the range."""
     calls: list[Late] = field(default_factory=list)
-    """The latest first."""
+    """Longest delay first."""
 
     @property
     def count(self) -> int:
-        """All of them."""
+        """The total number of late results."""
         return self.by_outcome.total()
 
     def to_json(self) -> dict[str, Any]:
-        """Its fields in the report as JSON, which docs/reference/audit-formats.md lists."""
+        """Serialize as described in docs/reference/audit-formats.md."""
         return {
             "count": self.count,
             "by_outcome": _named(self.by_outcome),
@@ -240,21 +238,21 @@ class LateResults:
 
 @dataclass
 class GhostWrites:
-    """Late successes that a planner without epochs would have written after it had released the call."""
+    """Late successes that a planner without epochs would have applied after undoing the call."""
 
     rejected: int = 0
-    """Results that were rejected here."""
+    """Those that the real processor rejected."""
     accepted: int = 0
-    """Results that were accepted here, in a live epoch, which such a planner does not know."""
+    """Those that the real processor accepted, because they belonged to the live epoch."""
     calls: list[Noted] = field(default_factory=list)
 
     @property
     def count(self) -> int:
-        """All of them."""
+        """The total number of ghost writes."""
         return self.rejected + self.accepted
 
     def to_json(self) -> dict[str, Any]:
-        """Its fields in the report as JSON, which docs/reference/audit-formats.md lists."""
+        """Serialize as described in docs/reference/audit-formats.md."""
         return {
             "count": self.count,
             "rejected_here": self.rejected,
@@ -265,15 +263,15 @@ class GhostWrites:
 
 @dataclass
 class Report:
-    """The report for a range of the log. Lists of calls are in the order of time, unless they say otherwise."""
+    """The report for the requested time range (`asked`). Call lists are chronological unless stated otherwise."""
 
     prefix: str
     partitions: tuple[int, ...]
     asked: TimeRange
     lacks: list[str] = field(default_factory=list)
-    """The missing parts of the range, in a few words each."""
+    """Descriptions of any data missing from the range."""
     as_of_ms: int = 0
-    """The end of the waiting times in the report."""
+    """The time up to which waits are measured."""
     first_ms: int | None = None
     last_ms: int | None = None
     """The broker's timestamps of the first and the last decision in the range, or None."""
@@ -285,9 +283,9 @@ class Report:
     """Calls with decisions in the range that opened before it."""
     cancelled_before_open: int = 0
     standing: Counter[Status] = field(default_factory=Counter)
-    """The status of all calls at the end."""
+    """The number of calls by final status."""
     epochs_per_call: Counter[int] = field(default_factory=Counter)
-    """The live epoch of each call at the end."""
+    """The number of calls by final epoch."""
     late_results: LateResults = field(default_factory=LateResults)
     orphaned_effects: list[Noted] = field(default_factory=list)
     unsettled: list[WaitingCall] = field(default_factory=list)
@@ -301,24 +299,24 @@ class Report:
     undone_since: int = 0
     """Orphaned effects that were reported and compensated afterwards."""
     reported: list[WaitingCall] = field(default_factory=list)
-    """Calls with a late success after a final OK, not compensated since."""
+    """Calls that succeeded after a compensation declared final, and have not been compensated since."""
     flagged: list[WaitingCall] = field(default_factory=list)
-    """Calls with a late success after a final OK under rules 1. These calls cannot be compensated again."""
+    """Like `reported`, but decided under rules version 1, so they cannot be compensated again."""
     not_final: list[NotFinal] = field(default_factory=list)
-    """In the order of the number of calls, highest first."""
+    """The tool with the most calls first."""
     outcomes: dict[str, Counter[State]] = field(default_factory=dict)
-    """The calls of each tool that began or changed in the range, by their state at its end. Each counts once."""
+    """Per tool, the number of calls that started or changed in the range, by final state."""
     outcomes_over_time: dict[int, Counter[State]] = field(default_factory=dict)
-    """The calls of `outcomes` by the time of their beginning, in the buckets of `over_time`."""
+    """The same calls by start time, with the bucket width of `over_time`."""
     groups: list[Group] = field(default_factory=list)
     """The calls that are neither running nor done, by tool, state and reason."""
     without_undo: set[str] = field(default_factory=set)
-    """Tools that have no undo, of those with an effect that may still exist."""
+    """The tools that have no undo, among those with an effect that may still exist."""
     file_name: str | None = None
-    """The name of a log in a file."""
+    """Set if the log is a SQLite file."""
     has_all_partitions: bool = False
     escalated_before: list[Story] = field(default_factory=list)
-    """Escalated calls that the range does not show. Only `add_earlier_escalations` finds them."""
+    """Calls still escalated from before the range. Filled in by `add_earlier_escalations`."""
 
     @property
     def log_name(self) -> str:
@@ -337,13 +335,13 @@ class Report:
 
     @property
     def may_stand(self) -> list[WaitingCall]:
-        """The calls of the four lists, each once: their effects may still exist."""
+        """The calls whose side effect may still exist, without duplicates."""
         lists = (self.unsettled, self.escalated, self.reported, self.flagged)
         return list({call.call: call for calls in lists for call in calls}.values())
 
     @property
     def may_stand_by_tool(self) -> Counter[str | None]:
-        """The number of these calls for each tool. None stands for an unknown tool."""
+        """The number of calls in `may_stand` for each tool. The key is None if the tool is unknown."""
         return Counter(call.call.tool for call in self.may_stand)
 
     @property
@@ -352,7 +350,7 @@ class Report:
         return Counter(story.tool for story in self.escalated_before)
 
     def named(self, most: int) -> Iterator[CallName]:
-        """The calls of all lists, at most `most` of each list, each call_id once."""
+        """Yield the first `most` calls of every list, without repeating a call_id."""
         lists: tuple[Iterable[Noted | Late | WaitingCall | Slow], ...] = (
             self.unsettled,
             self.escalated,
@@ -372,7 +370,7 @@ class Report:
                     yield call.call
 
     def to_json(self) -> dict[str, Any]:
-        """All of it. Times are milliseconds since 1970 by the broker's clock, durations milliseconds."""
+        """Serialize the report. Times are broker timestamps in Unix ms, and durations are in ms."""
         return {
             "type": "report",
             "prefix": self.prefix,
@@ -427,7 +425,6 @@ class Report:
 
 
 def times(noted: Iterable[Noted]) -> int:
-    """The sum over all these calls."""
     return sum(call.times for call in noted)
 
 
@@ -446,12 +443,10 @@ def _by_tool(tools: Counter[str | None]) -> dict[str, Any]:
 
 
 def _counts(counts: Counts) -> dict[str, int]:
-    """`VERDICT` or `VERDICT REASON`, the most frequent first."""
     return {verdict_and_reason(*pair): count for pair, count in counts.most_common()}
 
 
 def verdict_and_reason(verdict: Verdict, reason: Reason) -> str:
-    """Verdict and reason as a text."""
     if reason is Reason.NONE:
         return str(verdict)
     return f"{verdict} {reason}"
@@ -465,12 +460,11 @@ def _rows(rows: Iterable[Noted | Late | WaitingCall | Slow]) -> list[dict[str, A
     return [{**row.call._asdict(), **{k: v for k, v in row._asdict().items() if k != "call"}} for row in rows]
 
 
-# ---- making a report --------------------------------------------------------------------------------------------
-# The report needs one pass over a range of `decisions`, partition by partition, with the last writer beside it.
+# ---- building a report -----------------------------------------------------------------------------------------------
 
 
 SOURCES_WITHIN = 10_000
-"""The sender of an OK is looked up if its offset is at most this far from the newest one."""
+"""Limits the scan for the senders of Compensations to this many offsets before the newest one."""
 
 
 def make_report(
@@ -480,12 +474,13 @@ def make_report(
     *,
     now_ms: int | None = None,
 ) -> Report:
-    """The report of a range for all partitions, or some.
+    """Build the report for a time range, over the given partitions or all of them.
 
-    A waiting time ends with the range, otherwise at `now_ms`, otherwise at the last decision of the range.
+    Waits are measured up to the end of the range or `now_ms`, whichever is earlier. Without either, they end at the
+    last decision.
 
-    Raises ClusterError if the cluster does not answer, LogError for a decision that is missing or cannot be read,
-    UsageError for decisions with newer rules or a range without content.
+    Raises ClusterError if the cluster is unreachable, LogError if a decision is missing or corrupt, and UsageError for
+    a newer rules version or an empty time range.
     """
     numbers = tuple(archive.partitions if partitions is None else partitions)
     report = Report(archive.prefix, numbers, within.checked(), lacking(archive, numbers, within))
@@ -512,7 +507,7 @@ def make_report(
 
 
 def add_earlier_escalations(archive: Archive, report: Report) -> None:
-    """Add the older calls that are still escalated, if the range ends now. Raises as `CallsNeedingAPerson`."""
+    """Add the calls still escalated from before an open-ended range. Raises ClusterError or LogError."""
     since_ms, until_ms = report.asked
     if since_ms is None or until_ms is not None:
         return
@@ -541,7 +536,7 @@ def _not_final(archive: Archive, tallies: Iterable["_Tally"]) -> list[NotFinal]:
 
 
 def _sources(archive: Archive, number: int, offsets: Sequence[int]) -> dict[int | None, str]:
-    """The `source` of the Compensations at these offsets, as far as they exist and are near to each other."""
+    """Map offsets to their Compensation's `source`, omitting deleted records and those beyond the scan limit."""
     if not offsets:
         return {}
     history = archive.partition(number)
@@ -566,26 +561,22 @@ def _order(report: Report) -> None:
 
 
 class _Since(NamedTuple):
-    """The time of the decision since which a call waits. `before`: it may have waited before the range too."""
-
     timestamp_ms: int
     before: bool
 
 
 @dataclass(slots=True)
 class _CallInRange:
-    """The view of a call in one incarnation, and the times at which the range shows its changes."""
+    """A call's current view, plus the timestamps of its state changes within the range."""
 
     view: CallView
     raised_ms: dict[int, int] = field(default_factory=dict)
-    """For each epoch, the timestamp of the event that began it."""
     unsettled: _Since | None = None
     escalated: _Since | None = None
     reported: _Since | None = None
     orphans: int = 0
-    """Orphaned effects without an accepted OK since."""
+    """Orphaned effects that have not been compensated yet."""
     ok_offset: int | None = None
-    """The offset of the committed Compensation."""
 
     def take(self, decided: Decided) -> None:
         decision = decided.decision
@@ -616,11 +607,11 @@ def _since(is_waiting: bool, earlier: _Since | None, now: _Since) -> _Since | No
 
 
 _Key = tuple[str, int | None]
-"""A call_id and an incarnation."""
+"""(call_id, incarnation), which is the slice `[1:3]` of a `CallName`."""
 
 
 class _Tally:
-    """One partition's part of a report."""
+    """Accumulates one partition's decisions into the report."""
 
     def __init__(self, report: Report, number: int) -> None:
         self.number = number
@@ -633,10 +624,10 @@ class _Tally:
         self._ghosts: dict[_Key, Noted] = {}
         self._late: dict[_Key, Late] = {}
         self.not_final: list[tuple[str | None, int | None]] = []
-        """For each call whose OK was not final: its tool, and the offset of the Compensation."""
+        """(tool, Compensation offset) for each call that succeeded after a compensation declared final."""
 
     def add(self, decided: Decided) -> None:
-        """Add the next decision. Questions and ledgers are left out."""
+        """Count the next decision, unless it is a state query or a ledger operation."""
         report = self._report
         decision = decided.decision
         timestamp_ms = decided.timestamp_ms
@@ -673,7 +664,6 @@ class _Tally:
                 report.ghost_writes.accepted += 1
 
     def end(self) -> None:
-        """Finish after the last decision."""
         report = self._report
         for call in self._calls.values():
             self._count_end(call)
@@ -684,8 +674,6 @@ class _Tally:
         report.double_compensations += self._doubles.values()
         report.ghost_writes.calls += self._ghosts.values()
         report.late_results.calls += self._late.values()
-
-    # ---- a call -----------------------------------------------------------------------------------------------------
 
     def _name(self, view: CallView) -> CallName:
         return CallName(self.number, view.call_id, view.incarnation, view.tool or None)
@@ -725,10 +713,9 @@ class _Tally:
         self._report.open_to_commit.add(open_to_commit_ms)
         slowest = self._report.slowest
         slowest.append(Slow(self._name(view), open_to_commit_ms, view.live_epoch))
+        # Trim only occasionally, to amortize the cost.
         if len(slowest) > 100 * SLOWEST:
             slowest[:] = heapq.nlargest(SLOWEST, slowest, key=lambda one: one.open_to_commit_ms)
-
-    # ---- lists of the report ----------------------------------------------------------------------------------------
 
     def _list_waiting(self, call: _CallInRange, since: _Since | None, calls: list[WaitingCall]) -> None:
         if since is not None:

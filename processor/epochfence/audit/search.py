@@ -1,6 +1,7 @@
-"""Finds calls by a text in their ids, labels, arguments, answers and errors, and by tool and state.
+"""Implements `epochfence audit find`: searches calls by text, tool and state.
 
-It reads the range once. Its memory does not grow with the log.
+The text is matched against ids, labels, arguments, results and errors. Matches go into a temporary SQLite index, so
+memory use does not grow with the log. Summaries (`Story`) are then read for the newest ones only.
 """
 
 import json
@@ -31,22 +32,19 @@ from epochfence.wire.codec import event_decoders
 MOST = 50
 MOST_TEXT_CHARACTERS = 1_000
 _FEW = 1_000
-"""The stories of this many calls are read faster than the states of all calls."""
+"""Up to this many matches, reading their summaries is faster than indexing the state of every call."""
 _BETWEEN_WORDS = r"""[\s"=:,{}\\]+"""
-"""A name and its value are written in many ways: `order 4711`, `order=4711`, `"order":4711`."""
+"""Lets the query `order 4711` also match `order=4711` and `"order":4711`."""
 _MOST_TOOLS = 10_000
 _NAMED_TOOLS = 8
 
 
 class Found(NamedTuple):
-    """The result of a search."""
-
     stories: list[Story]
-    """The newest calls that fit, in the order of their beginnings."""
+    """The newest matching calls, ordered by start time."""
     calls: int
-    """The number of all calls that fit."""
     within_words: int = 0
-    """The number of further calls that have the text only inside a longer word or number."""
+    """The number of calls omitted because they contain the text only inside a longer word or number."""
 
 
 def find(
@@ -58,11 +56,10 @@ def find(
     most: int = MOST,
     anywhere: bool = False,
 ) -> Found:
-    """The calls with this text in an event of the range. Without a text: all calls that changed in the range.
+    """Find the calls with `text` in an event of the range or, without a text, all calls that changed in it.
 
-    Upper and lower case are equal. If a call has the text as a whole word, calls that have it only inside a longer word
-    are left out, unless `anywhere` is set. Raises UsageError for a text that is too long or a tool that the log does
-    not know, and the errors of `read_decisions`.
+    Matching is case-insensitive. If there are whole-word matches, substring matches are omitted unless `anywhere` is
+    set. Raises UsageError for an overlong text or an unknown tool, and the errors of `read_decisions`.
     """
     uuid = as_call_uuid(text)
     by_uuid = [] if uuid is None else list(_marks_by_uuid(archive, uuid, within))
@@ -75,6 +72,7 @@ def find(
             whole = 0
         whole_word = whole > 0 and not anywhere
         count = whole if whole_word else marked
+        # Call states need indexing only without a text, or to filter a large number of matches.
         if text and (count <= _FEW or wanted == Wanted()):
             chosen = overview.newest_marked(max(most, _FEW) if count <= _FEW else most, whole_word=whole_word)
         else:
@@ -85,7 +83,7 @@ def find(
     since_ms = max(0, min((at_ms for _, at_ms in chosen), default=0) - CLOCKS_DIFFER_MS)
     stories = list(filter(wanted.fits, read_stories(archive, [call_id for call_id, _ in chosen], since_ms)))
     ids_by_uuid = {call_id for call_id, _, _ in by_uuid}
-    # An expired id comes again with another UUID.
+    # A call_id that is reused after expiry gets a different UUID.
     stories = [story for story in stories if story.call_id not in ids_by_uuid or story.uuid == uuid]
     if not stories and wanted.tool is not None:
         require_known_tool(wanted.tool, tools_in(archive))
@@ -94,7 +92,7 @@ def find(
 
 
 class _Text:
-    """A text in the forms that it has in the log: as it is, in JSON, and in an id."""
+    """Matches a query against lowercased bytes, in its literal, JSON-escaped and URL-quoted forms."""
 
     def __init__(self, text: str) -> None:
         if len(text) > MOST_TEXT_CHARACTERS:
@@ -105,10 +103,10 @@ class _Text:
             either = _either(text) + (b"|" + apart if words[1:] else b"")
         except UnicodeEncodeError:
             raise UsageError("the text is not UTF-8") from None
-        # A value is rarer than its name, and a longer word than a shorter one.
+        # Prefilter on the most selective word: prefer one with digits, then the longest.
         self._needed = _forms(max(words, key=lambda word: (any(map(str.isdigit, word)), len(word))))
         self._anywhere = re.compile(either)
-        # An escape, such as %20 or \n, ends a word too.
+        # An escape sequence such as %20 or \n also counts as a word boundary.
         begins = rb"(?:(?<![a-z0-9])|(?<=%[0-9a-f]{2})|(?<=\\[nrt]))"
         self._word = re.compile(begins + b"(?:" + either + rb")(?![a-z0-9])")
 
@@ -138,6 +136,7 @@ def _either(text: str) -> bytes:
 
 
 def _marks(archive: Archive, text: _Text, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
+    """Yield (call_id, timestamp_ms, is_whole_word) for each matching input event."""
     for number in archive.partitions:
         history = archive.partition(number)
         for topic, decode in zip(archive.facts.input_topics, event_decoders(archive.lookup), strict=True):
@@ -149,7 +148,7 @@ def _marks(archive: Archive, text: _Text, within: TimeRange) -> Iterator[tuple[s
 
 
 def as_call_uuid(text: str) -> str | None:
-    """The text as a dashed UUID in lower case, if it can be that of a call. Backends print UUIDs in many forms."""
+    """Return the canonical form of `text` if it is a version 5 UUID, as call UUIDs are. Otherwise return None."""
     try:
         uuid = UUID(text.lower())
     except ValueError:
@@ -158,7 +157,7 @@ def as_call_uuid(text: str) -> str | None:
 
 
 def _marks_by_uuid(archive: Archive, uuid: str, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
-    """The calls with this UUID. The log does not store it, so it is derived from the key of each dispatch."""
+    """Like `_scan_for_text`, for a call UUID. The log does not store it, so it is derived from idempotency keys."""
     for number in archive.partitions:
         for decided in read_decisions(archive, number, within):
             dispatch = decided.decision.dispatch
@@ -167,13 +166,13 @@ def _marks_by_uuid(archive: Archive, uuid: str, within: TimeRange) -> Iterator[t
 
 
 def _texts(event: Event) -> list[bytes]:
-    """The parts of an event that a search looks at."""
     if is_request(event):
         return []
     if isinstance(event, ToolCall):
         labels = (value if name in OWN_LABELS else f"{name}={value}" for name, value in event.labels.items())
         arguments = event.arguments or b""
-        if b'"request":' in arguments:  # the proxy's notes have numbers of their own
+        # Strip the MCP proxy's envelope, whose own ids would cause false matches.
+        if b'"request":' in arguments:
             arguments = as_text(arguments_in(arguments)).encode()
         return [*map(str.encode, (event.call_id, event.tool, event.idempotency_key, *labels)), arguments]
     if isinstance(event, Result | Compensation):
@@ -181,11 +180,7 @@ def _texts(event: Event) -> list[bytes]:
     return []
 
 
-# ---- the names of tools ---------------------------------------------------------------------------------------------
-
-
 def tools_in(archive: Archive) -> set[str]:
-    """The tools of all ToolCalls in the log. Raises ClusterError if the cluster does not answer."""
     topic = archive.facts.input_topics[0]
     decode = event_decoders(archive.lookup)[0]
     tools = set[str]()
@@ -199,7 +194,7 @@ def tools_in(archive: Archive) -> set[str]:
 
 
 def require_known_tool(name: str, tools: Collection[str]) -> None:
-    """Raise UsageError if none of these tools has this name. The message names the nearest ones."""
+    """Raise UsageError, suggesting similar names, unless `name` matches one of `tools`."""
     if any(is_named(tool, name) for tool in tools):
         return
     short = function_name(name).lower()

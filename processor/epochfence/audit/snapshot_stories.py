@@ -1,4 +1,9 @@
-"""Reads the stories of the calls that need an operator from a snapshot, without the decisions about other calls."""
+"""Loads a partition's escalated calls from its latest snapshot, which avoids a full scan when tracking starts.
+
+A snapshot is an index, attached to a decision, that lists the seqs of the decisions about each unfinished call. These
+are fetched by random access and turned into summaries (`Story`). If the escalated call is an *undo call*, its summary
+is merged with that of the successful call that it rolls back.
+"""
 
 from collections import defaultdict
 from contextlib import closing, suppress
@@ -19,9 +24,9 @@ from epochfence.wire.routing import partition_of
 
 
 class ListedStories(NamedTuple):
-    """The calls of a partition that need an operator before the offset `read_from`.
+    """The calls that need an operator, as of the decisions before `next_offset`.
 
-    `unread`: call_id -> the time of a decision, for the calls whose stories need a search of the log.
+    `calls_to_reload` maps call_id to a decision's timestamp, for calls that the caller must find by scanning the log.
     """
 
     stories: list[Story]
@@ -30,11 +35,12 @@ class ListedStories(NamedTuple):
 
 
 def read_listed_stories(archive: ClusterArchive, number: int) -> ListedStories | None:
-    """None if the partition has no snapshot that lists all its unfinished calls. Raises ClusterError."""
+    """Return None if no snapshot lists all of the partition's unfinished calls. Raises ClusterError."""
     with closing(archive.open_point_lookup()) as points:
         found = points.newest_snapshot(number)
         if found is None or found.snapshot.read_from_seq < found.snapshot.seq:
             return None
+        # Also fetch the decision that carries the snapshot, because the caller resumes after it.
         with_carrier = FoundSnapshot(found.snapshot._replace(read_from_seq=found.snapshot.seq + 1), found.offset)
         work = listed_work(with_carrier, partial(points.decisions, number))
         if work is None:
@@ -45,6 +51,7 @@ def read_listed_stories(archive: ClusterArchive, number: int) -> ListedStories |
             listed.unread[of_call[0].decision.call_id] = of_call[0].decision.input.timestamp_ms
             with suppress(EpochfenceError):
                 decisions += _from_opening(points, of_call)
+        # Snapshots only count long series of failed undo attempts, instead of listing each one.
         omitted = {entry.incarnation: entry.omitted for entry in found.snapshot.entries}
         for story in stories_in(with_events(archive, number, decisions)):
             story.undo_failures += omitted[story.incarnation or 0]
@@ -56,7 +63,6 @@ def read_listed_stories(archive: ClusterArchive, number: int) -> ListedStories |
 
 
 def _escalated(decisions: list[CommittedDecision]) -> list[list[CommittedDecision]]:
-    """The decisions of each call that needs an operator."""
     by_call = defaultdict(list)
     for committed in decisions:
         by_call[committed.decision.call_id].append(committed)
@@ -68,13 +74,13 @@ def _escalated(decisions: list[CommittedDecision]) -> list[list[CommittedDecisio
 
 
 def _from_opening(points: PointLookup, of_call: list[CommittedDecision]) -> list[Decision]:
-    """These decisions about a call, behind the earlier ones."""
+    """Prepend the call's earlier decisions, back to the one that opened it."""
     earlier = [] if of_call[0].decision.call_seq == 1 else points.before(of_call[0], lambda _: False)
     return [committed.decision for committed in earlier + of_call]
 
 
 def _with_success(archive: ClusterArchive, points: PointLookup, undo: Story) -> Story | None:
-    """The story of an undo call, joined to the success that its label names. None if that cannot be found so."""
+    """Merge an undo call with the successful call that its label points to. Returns None if that is not found."""
     seq = success_seq_of(undo.labels)
     if not seq or undo.undoes is None:
         return None

@@ -1,6 +1,10 @@
-"""Reads the stories of chosen calls from the log, also after the processor has forgotten them.
+"""Builds summaries (`Story`) of selected calls from the log, even after the processor has expired them.
 
-It holds the decisions about these calls in memory, and no others.
+Only the decisions about these calls are held in memory. Calls and summaries do not map one to one:
+
+- A call_id can be reused after it expires. Each use is an *incarnation*, identified by the offset of the ToolCall that
+  opened it, and has its own summary.
+- A successful call is rolled back by a separate *undo call*. The two are merged into one summary.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -23,20 +27,18 @@ from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.routing import key_of, partition_of
 
 CLOCKS_DIFFER_MS = 600_000
-"""A decision may have an earlier time than its event, because two brokers have two clocks."""
+"""Allowed skew between brokers, which can give a decision an earlier timestamp than its event."""
 _MOST_QUOTINGS = 4
-"""The id of an inner call contains the id of its outer call, quoted once more."""
 
 
 def read_stories(
     archive: Archive, call_ids: Collection[str], since_ms: int | None = None, last_seqs: Mapping[int, int] | None = None
 ) -> list[Story]:
-    """The stories of these calls, in the order of their beginnings. A call_id has one story for each incarnation.
+    """Read the summaries of these calls, ordered by start time. A call's id or its undo call's id both select it.
 
-    A succeeded call and the call that undoes it have one story, whichever of the two is asked for. With `since_ms`, a
-    call needs a decision from that time on; its story is whole all the same. With `last_seqs`, the stories end at
-    this `seq` of each partition. Raises ClusterError if the cluster does not answer, and LogError if one of the
-    decisions cannot be read.
+    `since_ms` selects only calls with a decision since then, but their full history is still read. `last_seqs` cuts the
+    history off at the given seq of each partition. Raises ClusterError if the cluster is unreachable, and LogError if a
+    decision is corrupt.
     """
     undo_ids = (undo_id(call_id) for call_id in call_ids if not is_undo(call_id))
     stories = _read(archive, {*call_ids, *undo_ids}, since_ms, last_seqs)
@@ -49,7 +51,10 @@ def read_stories(
 
 
 def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
-    """Note in each succeeded inner call whether a call around it is being rolled back."""
+    """Set `outer_state` on each successful nested call that has an ancestor being undone or escalated.
+
+    Each iteration climbs one level. `pending` pairs a summary with the id of its next ancestor (`outer`).
+    """
     inner = [(story, story.outer) for story in stories if story.is_success and story.outer is not None]
     known: list[Story] = []
     asked: set[str] = set()
@@ -77,7 +82,7 @@ def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
 
 
 def with_undos(stories: Iterable[Story]) -> list[Story]:
-    """The stories in the order of their beginnings, each undo joined to the succeeded call that it rolls back."""
+    """Merge each undo call into the successful call that it rolls back, and sort by start time."""
     by_undo_id: dict[str, list[Story]] = {}
     lone_undos = []
     for story in sorted(stories, key=lambda story: (is_undo(story.call_id), story.began_ms)):
@@ -95,7 +100,7 @@ def with_undos(stories: Iterable[Story]) -> list[Story]:
 
 
 def _target_of(undo: Story, calls: Sequence[Story]) -> Story | None:
-    """Which of the calls with one id an undo is for. Its labels say so, if they can be read."""
+    """Pick the incarnation that an undo call rolls back: by its labels if available, otherwise by time."""
     order = order_of(undo.labels)
     if order is None:
         return _holder_at(undo.began_ms, calls)
@@ -103,7 +108,7 @@ def _target_of(undo: Story, calls: Sequence[Story]) -> Story | None:
 
 
 def _holder_at(at_ms: int, oldest_first: Sequence[Story]) -> Story | None:
-    """Which of the calls with one id had it at a time, which may be by another broker's clock."""
+    """Return the incarnation that was current at `timestamp_ms`, allowing for clock skew."""
     begun = [call for call in oldest_first if call.began_ms <= at_ms]
     if begun:
         return begun[-1]
@@ -111,7 +116,7 @@ def _holder_at(at_ms: int, oldest_first: Sequence[Story]) -> Story | None:
 
 
 def stories_in(decided: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
-    """The stories in decisions of one partition, each with its event if that is known."""
+    """Build one summary per incarnation from a partition's decisions."""
     stories: list[Story] = []
     newest: dict[str, Story] = {}
     for decision, event in decided:
@@ -128,9 +133,9 @@ def stories_in(decided: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
 def _read(
     archive: Archive, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
 ) -> list[Story]:
-    """The stories of exactly these calls.
+    """Read the summaries of exactly these call ids.
 
-    If a call has opened before `since_ms`, its partition is read a second time, from the opening on.
+    If a call opened before `since_ms`, its partition is reread from that point to get the full history.
     """
     keys: dict[int, set[bytes]] = {}
     for key in map(str.encode, call_ids):
@@ -151,7 +156,6 @@ def _read(
 
 
 def decisions_with_keys(archive: Archive, number: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
-    """The decisions of a partition that have one of these keys, from a time on."""
     history = archive.partition(number)
     topic = archive.facts.decisions_topic
     bounds = bounds_in(history, topic, TimeRange(since_ms))
@@ -166,7 +170,7 @@ def decisions_with_keys(archive: Archive, number: int, keys: set[bytes], since_m
 
 
 def _opened_ms(archive: Archive, number: int, incarnation: int) -> int | None:
-    """A time before the call opened, or None if its ToolCall cannot be read."""
+    """Return a timestamp safely before the call opened, or None if its ToolCall is unreadable."""
     topic = archive.facts.input_topics[0]
     with suppress(AccessError):
         for record in read_records_at(archive.partition(number), topic, [incarnation]):
@@ -175,7 +179,7 @@ def _opened_ms(archive: Archive, number: int, incarnation: int) -> int | None:
 
 
 def with_events(archive: Archive, number: int, decisions: list[Decision]) -> Iterator[tuple[Decision, Event | None]]:
-    """Each decision, with its event if that says more. The events may be deleted, or not open to this reader."""
+    """Pair each decision with its input event, or with None if that is not needed, deleted or denied by ACLs."""
     events: dict[tuple[str, int], Event | None] = {}
     wanted = [decision.input for decision in decisions if _event_says_more(decision)]
     for topic, decode in zip(archive.facts.input_topics, event_decoders(archive.lookup), strict=True):
@@ -188,24 +192,19 @@ def with_events(archive: Archive, number: int, decisions: list[Decision]) -> Ite
 
 
 def _event_says_more(decision: Decision) -> bool:
-    """Whether the event must be read too.
-
-    Only the event has the labels, a late answer, and the payload of a failed undo.
-    """
+    """Whether the event has data that the decision omits: labels, a late result, or a failed undo's payload."""
     if decision.event is EventType.RESULT:
         return decision.verdict is not Verdict.COMMIT
     return decision.verdict is Verdict.OPEN or decision.outcome is Outcome.FAILED
 
 
-# ---- a conversation -------------------------------------------------------------------------------------------------
-
-
 def read_conversation(archive: Archive, conversation: str, within: TimeRange) -> list[Story]:
-    """The stories of a conversation's calls that were opened in the range, in order. Raises as `read_stories`.
+    """Read the summaries of a conversation's calls that opened in the range. Raises like `read_summaries`.
 
-    It searches the ToolCalls for the label `conversation`, and for the ids of `call_ids.for_step`.
+    A ToolCall names its conversation either in a label or as part of its call id.
     """
     key_of(conversation)  # raises UsageError if it is not UTF-8
+    # Filter on raw bytes before decoding. A nested call's id embeds its parent's id, URL-quoted once per level.
     forms = [conversation]
     for _ in range(_MOST_QUOTINGS):
         forms.append(quote(forms[-1], safe=":@+=,-._"))
@@ -234,10 +233,7 @@ def read_conversation(archive: Archive, conversation: str, within: TimeRange) ->
 
 
 def _requested_at(offsets: dict[str, list[int]], stories: list[Story]) -> list[Story]:
-    """Leave out the calls that had an id before or after its ToolCalls at these offsets.
-
-    An incarnation is the offset of the ToolCall that has opened it.
-    """
+    """Keep only the incarnations that were current at one of the given ToolCall offsets of their call_id."""
     next_opening: dict[str, int] = {}
     requested = []
     for story in reversed(stories):

@@ -1,4 +1,7 @@
-"""Reads and writes times for users. Inside they are the broker's: milliseconds since 1970, UTC."""
+"""Parses and formats user-facing times, and maps time ranges to offsets.
+
+Internally, times are broker timestamps in Unix milliseconds.
+"""
 
 import re
 from collections.abc import Iterator
@@ -13,16 +16,16 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UNITS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 7 * 86_400_000}
 _DURATION = re.compile(r"(?:[0-9]{1,9}[smhdw])+")
 _MILLISECONDS_DIGITS = 13
-"""Milliseconds from 2001 to 2286 have this many digits. Another number means something else."""
+"""The length of Unix millisecond timestamps from 2001 to 2286."""
 _OTHER_NUMBERS = {4: "a year", 8: "a date", 10: "in seconds", 16: "in microseconds", 19: "in nanoseconds"}
 
 
 def parse_time_ms(text: str, now: datetime | None = None) -> int:
-    """Read a time as users write it. Returns milliseconds since 1970.
+    """Parse a user-supplied time into Unix milliseconds.
 
-    These are accepted: `10m` ago, the last `00:10` of the local clock, an ISO 8601 time with its zone such as
-    `2026-12-01T10:00:00Z`, and milliseconds since 1970. `now` is by default the wall clock. Raises UsageError for other
-    texts. A date without a zone is refused, because its zone would be a guess.
+    Accepts a duration before `now` (`10m`), the most recent local time of day (`00:10`), ISO 8601 with a time zone
+    (`2026-12-01T10:00:00Z`), or Unix milliseconds. Raises UsageError for anything else, including a date without a time
+    zone, which would be ambiguous.
     """
     stripped = text.strip()
     if stripped.isascii() and stripped.isdecimal():
@@ -39,8 +42,7 @@ def parse_time_ms(text: str, now: datetime | None = None) -> int:
 
 
 def parse_duration_ms(text: str) -> int:
-    """Read a duration: `90s`, `10m`, `2h`, `30d`, `2w`, or several of them like `1h30m`. Raises UsageError for other
-    texts."""
+    """Parse a duration such as `90s`, `10m`, `2h`, `30d`, `2w` or `1h30m`. Raises UsageError if it is invalid."""
     stripped = text.strip()
     if not _DURATION.fullmatch(stripped):
         raise UsageError(f"{text!r} is no duration: write it as 90s, 10m, 2h, 30d or 1h30m")
@@ -52,7 +54,7 @@ def _since_1970_ms(moment: datetime) -> int:
 
 
 def _milliseconds(digits: str) -> int:
-    """A number as milliseconds since 1970. Raises UsageError if its length suggests another unit."""
+    """Raises UsageError if the number of digits suggests another unit."""
     if len(digits) == _MILLISECONDS_DIGITS or digits == "0":
         return int(digits)
     what = _OTHER_NUMBERS.get(len(digits), "no time")
@@ -60,8 +62,7 @@ def _milliseconds(digits: str) -> int:
 
 
 def _by_the_clock(text: str, now: datetime) -> datetime | None:
-    """The last time that the clock showed `00:10`, in the local zone or the given one. None if the text is no such
-    time."""
+    """Return the most recent occurrence of a time such as `00:10` (local by default), or None if it is invalid."""
     if text.removeprefix("T").startswith("24"):  # Python 3.14 reads 24:00 as 00:00, which is the wrong end of today
         return None
     try:
@@ -80,7 +81,6 @@ def _by_the_clock(text: str, now: datetime) -> datetime | None:
 
 
 def _iso(text: str) -> datetime:
-    """An ISO 8601 time. Raises UsageError for another text, and for a time without a zone."""
     try:
         when = datetime.fromisoformat(re.sub(r"\s*(?:UTC|GMT|Z)$", "Z", text, flags=re.IGNORECASE))
     except ValueError:
@@ -92,7 +92,7 @@ def _iso(text: str) -> datetime:
 
 
 def duration_words(duration_ms: int) -> str:
-    """A duration for a user: `40 ms`, `12.3 s`, `4 min 5 s`, `3 h 12 min`, `2 d 3 h`; below zero with its sign."""
+    """Format a duration as `40 ms`, `12.3 s`, `4 min 5 s`, `3 h 12 min` or `2 d 3 h`."""
     if duration_ms < 0:
         return f"-{duration_words(-duration_ms)}"
     if duration_ms < 10_000:
@@ -107,25 +107,20 @@ def duration_words(duration_ms: int) -> str:
     return f"{seconds // 86_400:,} d {seconds // 3600 % 24} h"
 
 
-# ---- ranges -----------------------------------------------------------------------------------------------------
-# A range goes from `since_ms` to before `until_ms`; None is open. The broker's time may fall within a partition: a
-# clock is set back, or a broker with a slower clock becomes the leader. An audit needs decisions without a gap. So the
-# offsets of a range go from its first record to its last, and records of other times may stand between them.
-
 _LOOK_ON_MS = 86_400_000
-"""The search for a record of the range ends after this much of the log without one."""
+"""Stop scanning for out-of-order records after this much log time without one."""
 _LONGEST_STEP_MS = 60_000
-"""A step between two records counts for this much at most, because it may be the jump of a wrong clock."""
+"""Caps how much one gap between records counts towards that limit, since the gap may be a clock jump."""
 
 
 class TimeRange(NamedTuple):
-    """Milliseconds of the broker's clock: from `since_ms` to before `until_ms`."""
+    """The half-open range [since_ms, until_ms) of broker time. None means unbounded."""
 
     since_ms: int | None = None
     until_ms: int | None = None
 
     def checked(self) -> "TimeRange":
-        """The range itself. Raises UsageError if it ends before it begins."""
+        """Return self, or raise UsageError if the range is empty."""
         if self.since_ms is not None and self.until_ms is not None and self.until_ms <= self.since_ms:
             ends = when(self.until_ms)
             begins = when(self.since_ms)
@@ -137,7 +132,12 @@ ALL_TIME = TimeRange()
 
 
 def bounds_in(history: PartitionHistory, topic: str, within: TimeRange) -> Bounds:
-    """The offsets of a topic's records in a range. Raises ClusterError if the cluster does not answer."""
+    """Return the offsets from the first to the last record in a time range.
+
+    Timestamps can go backwards within a partition, after a clock reset or a leader change. Audits need contiguous
+    decisions, so the bounds may also enclose records from outside the range. Raises ClusterError if the cluster is
+    unreachable.
+    """
     earliest, end = history.bounds(topic)
     start = earliest
     stop = end
@@ -155,7 +155,7 @@ def bounds_in(history: PartitionHistory, topic: str, within: TimeRange) -> Bound
 
 
 def _offsets_of_times(history: PartitionHistory, topic: str, rest: Bounds, times_ms: range) -> Iterator[int]:
-    """The records in `rest` that have these times. They exist only if the broker's time has fallen."""
+    """Yield the offsets in `remaining` whose timestamps have gone back into `times_ms`."""
     passed_ms = 0
     before_ms = times_ms.stop
     for record in history.read(topic, *rest):
@@ -170,10 +170,7 @@ def _offsets_of_times(history: PartitionHistory, topic: str, rest: Bounds, times
 
 
 def offset_at(history: PartitionHistory, topic: str, timestamp_ms: int) -> int:
-    """The offset of the first record at this time or later; otherwise the high watermark.
-
-    If the history cannot look it up, it is read up to there.
-    """
+    """Return the offset of the first record at or after a time, or the high watermark if there is none."""
     if isinstance(history, TimedHistory):
         return history.offset_at(topic, timestamp_ms)
     earliest, end = history.bounds(topic)
@@ -181,7 +178,6 @@ def offset_at(history: PartitionHistory, topic: str, timestamp_ms: int) -> int:
 
 
 def when(timestamp_ms: int) -> str:
-    """Milliseconds since 1970 as a date and time in UTC."""
     try:
         at = datetime.fromtimestamp(timestamp_ms / 1000, UTC)
     except (ValueError, OverflowError, OSError):  # a damaged log may contain any number

@@ -1,7 +1,10 @@
-"""Reads the timeline of a call: every event and its decision, in the order of `seq`.
+"""Reads the timeline of a call, for `epochfence audit timeline` and the console.
 
-It reads only the wanted range of the call's partition, and of the inputs only the records that its decisions answer. It
-holds the call's own decisions and events in memory.
+A `Timeline` is a sequence of `Moment`s, each an input event paired with the processor's decision on it. Only the call's
+partition is scanned, and only the inputs that its decisions refer to are fetched.
+
+`seq` numbers the decisions of a partition, and `call_seq` those of a call. A call_id can be reused after it expires,
+and each use is an *incarnation*.
 """
 
 from collections.abc import Collection, Container, Iterable
@@ -29,7 +32,7 @@ from epochfence.wire.routing import partition_of
 
 
 class Speaker(StrEnum):
-    """The sender of an event by its type and cause. Only the cluster's access control knows the real sender."""
+    """The role of an event's sender, inferred from the event's type and cause. It is not authenticated."""
 
     PLANNER = "planner"
     WATCHDOG = "watchdog"
@@ -50,7 +53,7 @@ _CAUSES = {Cause.WATCHDOG: Speaker.WATCHDOG, Cause.OPERATOR: Speaker.OPERATOR}
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """An event and its decision. `offset` and `timestamp_ms` (the broker's) belong to the record of the decision."""
+    """An event and its decision. `offset` and `timestamp_ms` (broker time) are those of the decision record."""
 
     decision: Decision
     offset: int
@@ -61,7 +64,7 @@ class Moment:
 
     @property
     def speaker(self) -> Speaker:
-        """The sender of the event."""
+        """The role of the event's sender."""
         by_cause = None
         if self.decision.cause is not None:
             by_cause = _CAUSES.get(self.decision.cause)
@@ -69,7 +72,7 @@ class Moment:
 
     @property
     def source(self) -> str | None:
-        """The name that the sender gave itself. Any sender can use any name."""
+        """The sender's self-reported name. It is not authenticated."""
         if self.event is None:
             return None
         return self.event.source
@@ -86,7 +89,7 @@ class Moment:
 
     @property
     def said(self) -> str:
-        """The event in a few words."""
+        """The event's type and its outcome or cause, such as `RESULT SUCCESS`."""
         decision = self.decision
         if decision.event is EventType.NONE:
             return "undecodable bytes"
@@ -95,7 +98,7 @@ class Moment:
 
     @property
     def remark(self) -> str:
-        """The error or the note that the sender gave with the event, or an empty text."""
+        """The reason code and detail that the sender attached to the event, or an empty string."""
         return ": ".join(filter(None, remark_of(self.decision.input.event_id)))
 
     def to_json(self) -> dict[str, Any]:
@@ -121,25 +124,25 @@ class Timeline:
     call_id: str
     partition: int
     moments: tuple[Moment, ...]
-    """All except questions, which change nothing."""
+    """Excludes state queries, which do not change the call."""
     within: TimeRange = ALL_TIME
     ends_early: bool = False
-    """Whether the archive ends before the log, like the export of a range."""
+    """Whether the source is an export that stops before the end of the log."""
 
     begins_with_log: bool = False
-    """Whether the archive has the first decision of the log, so that none before the range is missing."""
+    """Whether the source goes back to the log's very first decision."""
     gap: str | None = None
-    """The place of a missing decision after all of these, which may be about this call; or None."""
+    """Describes a missing decision after the last moment, which may have been about this call."""
     decided: tuple[Decision, ...] = ()
-    """All decisions that were read for this call_id, also those that `moments` leaves out."""
+    """All decisions read for this call_id, including state queries."""
     story: Story | None = None
-    """The newest call with this id in plain words, or None if no decision gives its state."""
+    """The summary of the latest incarnation, or None if no decision shows its state."""
 
     @property
     def broken(self) -> str | None:
-        """The place where a decision about the call is or may be missing, in words; or None.
+        """A description of any gaps that indicate a corrupt log, or None.
 
-        call_seq has no gaps from 1 in each incarnation. It is 0 if the call has no record.
+        In each incarnation, call_seq counts up from 1. It is 0 if the processor has no record of the call.
         """
         words = []
         if self._missing_beginning is not None and self.begins_with_log:
@@ -159,7 +162,6 @@ class Timeline:
 
     @property
     def _missing_beginning(self) -> str | None:
-        """Words for the call's first decisions if they are missing, or None."""
         first = next((decision.call_seq for decision in self.decided if decision.call_seq), 1)
         if first == 1 or self.within.since_ms is not None:
             return None
@@ -167,7 +169,7 @@ class Timeline:
 
     @property
     def lacks(self) -> str | None:
-        """The parts of the call that the archive lacks, in words; or None."""
+        """A description of everything missing from the timeline, whether corrupt, truncated or erased, or None."""
         words = []
         if self._missing_beginning is not None and not self.begins_with_log:
             words.append(self._missing_beginning)
@@ -180,18 +182,22 @@ class Timeline:
         return "; ".join(words) or None
 
     def shown(self, log_options: str, *, bodies: bool = True) -> "Timeline":
-        """The timeline for a text or a page: with these options in its commands, and perhaps without bodies."""
+        """Return the timeline for display, with the CLI options `log_options` in its suggested commands.
+
+        If `bodies` is False, the summary omits the call's arguments and result.
+        """
         if self.story is None:
             return self
         story = replace(self.story, log_options=log_options)
         if not bodies:
-            key = story.idempotency_key if story.uuid else ""  # only the bodies may show that no tool got the key
+            # Check this first: without the bodies, the summary cannot tell whether the tool ever received the key.
+            key = story.idempotency_key if story.uuid else ""
             story = replace(story, arguments=None, answer=None, idempotency_key=key)
         return replace(self, story=story)
 
     @property
     def standing(self) -> Decision | None:
-        """The last decision with the state of the call, or None."""
+        """The latest decision that carries the call's status, or None."""
         with_state = (moment.decision for moment in reversed(self.moments) if moment.decision.status is not None)
         return next(with_state, None)
 
@@ -210,10 +216,10 @@ class Timeline:
 
 
 def read_timeline(archive: Archive, call_id: str, within: TimeRange = ALL_TIME) -> Timeline | None:
-    """The timeline of a call; None if it has no decision in the range.
+    """Read a call's timeline, or return None if it has no decision in the range.
 
-    Events in a wrong partition were MISROUTED there, and are not included. Raises ClusterError if the cluster does not
-    answer, LogError if one of its decisions cannot be read, UsageError for a range without content.
+    Events sent to the wrong partition are not included. Raises ClusterError if the cluster is unreachable, LogError if
+    a decision is corrupt, and UsageError for an empty time range.
     """
     number = partition_of(call_id.encode(), archive.facts.partition_count)
     return read_timelines(archive, number, [call_id], within).get(call_id)
@@ -222,8 +228,7 @@ def read_timeline(archive: Archive, call_id: str, within: TimeRange = ALL_TIME) 
 def read_timelines(
     archive: Archive, number: int, call_ids: Collection[str], within: TimeRange = ALL_TIME
 ) -> dict[str, Timeline]:
-    """The timelines of several calls in one partition, which is read once. Calls without a decision, or only with
-    questions, are left out."""
+    """Read several timelines in one scan of a partition. Calls without any moments are omitted."""
     history = archive.partition(number)
     keys = {call_id.encode(): call_id for call_id in call_ids}
     decisions, gap = _decisions(archive, number, keys, within)
@@ -277,7 +282,10 @@ def _newest_story(moments: Iterable[Moment]) -> Story | None:
 
 
 def _with_undos(archive: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
-    """The timelines, with the stories of succeeded calls that were rolled back since, alone or with an outer call."""
+    """Update the summaries of successful calls that were later rolled back, directly or through a parent call.
+
+    A rollback is logged under another call_id, so the call's own decisions do not show it.
+    """
     done = {
         timeline.call_id: timeline.story
         for timeline in timelines.values()
@@ -292,7 +300,7 @@ def _with_undos(archive: Archive, timelines: dict[str, Timeline]) -> dict[str, T
 
 
 def reads_all(archive: Archive, call_id: str, within: TimeRange) -> bool:
-    """Whether the range contains every decision about the call."""
+    """Whether reading this range is guaranteed to find every decision about the call."""
     number = partition_of(call_id.encode(), archive.facts.partition_count)
     extent = archive.partitions[number]
     bounds = archive.partition(number).bounds(archive.facts.decisions_topic)
@@ -302,7 +310,7 @@ def reads_all(archive: Archive, call_id: str, within: TimeRange) -> bool:
 def _decisions(
     archive: Archive, number: int, keys: Container[bytes | None], within: TimeRange
 ) -> tuple[list[tuple[LogRecord, Decision]], MissingDecision | None]:
-    """The decisions with these keys, and the last gap in the range."""
+    """Return the decisions with these keys, and the last gap in the scanned range."""
     history = archive.partition(number)
     topic = archive.facts.decisions_topic
     bounds = bounds_in(history, topic, within.checked())
@@ -321,7 +329,7 @@ def _decisions(
 def _inputs(
     archive: Archive, history: PartitionHistory, decisions: Iterable[Decision]
 ) -> dict[tuple[str, int], LogRecord]:
-    """The input records of these decisions, as far as they exist."""
+    """Return the inputs of these decisions by (topic, offset), omitting deleted ones."""
     places = [decision.input for decision in decisions]
     return {
         (topic, record.offset): record

@@ -1,6 +1,8 @@
-"""Follows calls that cannot be folded again, because an input was deleted or they opened before the first decision.
+"""Tracks the calls and ledgers that `audit verify` cannot replay.
 
-It takes their state from the log. It holds an entry for each such call that the processor itself still remembers.
+A call cannot be replayed if one of its inputs was deleted, or if it opened before the verified range. The verifier
+skips it until the processor would have expired it, `retention_ms` after it closed. From then on its id can be reused by
+a call that must be replayed. So this module infers from the logged decisions when each call closes and expires.
 """
 
 from collections import deque
@@ -20,17 +22,15 @@ from epochfence.protocol.vocabulary import Reason, Status, Verdict
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class _UnfoldableCall:
-    """The state of such a call in the log."""
-
     settled_epoch: int | None = None
     closed_at_ms: int | None = None
     """The stream time at which it closed."""
     closes: bool = False
     """Whether it closed in the current transaction."""
     lost_arguments: bool | None = False
-    """Whether rules 1 dropped its arguments, so that a late effect is not reported. None means unknown."""
+    """Whether rules version 1 dropped its arguments, so that late effects are not reported. None if unknown."""
     may_be_forgotten: bool = False
-    """Whether the time of forgetting is unknown, because it may have closed earlier or lost its arguments."""
+    """True if it may have closed before the verified range, or may have lost its arguments."""
 
     def __init__(
         self,
@@ -51,22 +51,21 @@ class _UnfoldableCall:
 
 
 class Unverifiable:
-    """The calls of one partition. Give it every decision about one of them, and the end of every transaction."""
+    """One partition's unreplayable calls. Call `apply` for their decisions, and `end_transaction` at checkpoints."""
 
     def __init__(self, on_disk: bool = False) -> None:
         self._calls: MutableMapping[str, _UnfoldableCall] = new_dict(on_disk)
         self._closed: deque[tuple[int, str]] = deque()
         self._new: list[str] = []
         self.seen = 0
-        """The number of all calls with a deleted input."""
         self.opened_before = 0
-        """The number of all calls that opened before the first decision."""
 
     def __contains__(self, call_id: str) -> bool:
+        # The counters avoid a disk lookup in the usual case, where nothing is tracked.
         return bool(self.seen or self.opened_before) and call_id in self._calls
 
     def add(self, call_id: str, record: CallRecord | None) -> None:
-        """An input of this call is missing. `record` is its state before."""
+        """Track a call with a missing input. `record` is its last replayed state."""
         if call_id in self._calls:
             return
         self.seen += 1
@@ -80,7 +79,7 @@ class Unverifiable:
                 self._closed.append((record.closed_at_ms, call_id))
 
     def add_opened_before(self, call_id: str) -> None:
-        """This call opened before the first decision."""
+        """Track a call that opened before the verified range."""
         if call_id in self._calls:
             return
         self.opened_before += 1
@@ -88,7 +87,7 @@ class Unverifiable:
         self._calls[call_id] = _UnfoldableCall(may_be_forgotten=True)
 
     def drop_if_forgotten(self, decision: Decision) -> None:
-        """Drop a call if the log shows that the processor has forgotten it."""
+        """Drop a call whose expiry time is unknown, once a decision shows that the processor no longer knows it."""
         if not self.seen and not self.opened_before:
             return
         call = self._calls.get(decision.call_id)
@@ -99,7 +98,7 @@ class Unverifiable:
             self._new = [call_id for call_id in self._new if call_id != decision.call_id]
 
     def follow(self, decision: Decision) -> None:
-        """Take a decision about one of these calls."""
+        """Update whether a tracked call is closed."""
         call = self._calls[decision.call_id]
         if decision.verdict is Verdict.SETTLE:
             call.settled_epoch = decision.live_epoch
@@ -107,6 +106,7 @@ class Unverifiable:
         closed = decision.status is Status.CANCELLED or (
             decision.status is Status.COMMITTED and not decision.unsettled and done
         )
+        # A reported late effect restarts the retention period.
         if decision.reports_effect and not call.lost_arguments:
             call.may_be_forgotten |= call.lost_arguments is None
             call.closed_at_ms = None
@@ -119,7 +119,7 @@ class Unverifiable:
             call.closed_at_ms = None
 
     def end_transaction(self, stream_time_ms: int, retention_ms: int) -> tuple[list[str], list[str]]:
-        """End a transaction. Returns its new calls of this kind, and the calls that the processor forgets now."""
+        """Return the ids of the calls added or closed in this transaction, and the ids of those that expire now."""
         new = self._new
         self._new = []
         for call_id in new:
@@ -132,6 +132,7 @@ class Unverifiable:
         while self._closed and self._closed[0][0] + retention_ms < stream_time_ms:
             closed_at_ms, call_id = self._closed.popleft()
             call = self._calls.get(call_id)
+            # The queue entry is stale if the call has since been reopened.
             if call is not None and call.closed_at_ms == closed_at_ms:
                 del self._calls[call_id]
                 forgotten.append(call_id)
@@ -139,19 +140,19 @@ class Unverifiable:
 
 
 class UnfoldableLedgers:
-    """The ledgers of one partition that began before the first decision, or that lack a request."""
+    """The ledgers (append-only lists in the log) that predate the verified range or have a missing input."""
 
     def __init__(self) -> None:
         self._incarnations: dict[str, int] = {}
-        """Key in the table -> the incarnation that cannot be folded."""
+        """Table key -> the incarnation (offset of the creating request) that cannot be replayed."""
 
     def __contains__(self, key: str) -> bool:
         return key in self._incarnations
 
     def follow(self, decision: Decision, first_incarnation: int, is_lost: bool) -> bool:
-        """Take a decision about a ledger. Returns whether it can be folded again.
+        """Track a decision about a ledger, and return whether it can be replayed.
 
-        A ledger with an incarnation below `first_incarnation` began before. `is_lost`: the request is missing.
+        Ledgers with an incarnation below `first_incarnation` predate the verified range.
         """
         key = key_in_table(decision.call_id)
         answer = ledger_answer(decision)
@@ -161,5 +162,6 @@ class UnfoldableLedgers:
         if incarnation is not None and (is_lost or incarnation < first_incarnation):
             self._incarnations[key] = incarnation
         elif answer is not None and incarnation != self._incarnations.get(key):
-            self._incarnations.pop(key, None)  # the processor has forgotten it
+            # The tracked incarnation has expired.
+            self._incarnations.pop(key, None)
         return key not in self._incarnations

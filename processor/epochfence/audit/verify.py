@@ -1,28 +1,30 @@
-"""Verifies a log: checks every decision against its input, its neighbours and the fold, in one pass.
+"""Implements `epochfence audit verify`: replays a log in one pass and reports every inconsistency.
 
-It reads the decisions that count (protocol, *The seal*) in order, one transaction at a time, with their inputs. Void
-decisions are listed and left out. For each decision it checks:
+The processor writes one decision per input event, computed by a pure function (the *fold*). Each transaction ends with
+a checkpoint, which holds the input offsets and a hash chain over all decisions and inputs. Decisions that no valid
+checkpoint follows are *void*, and are listed but not checked. `prove` is the entry point, and `Proof` is its report.
 
-1. It is the next one.
-2. It answers the next record of its input.
-3. It keeps the rules of its call.
-4. The fold gives the same decision.
+For each decision, it checks that:
 
-At the end of each transaction:
+1. Its `seq` is the next one.
+2. It refers to the next record of its input topic.
+3. It satisfies the per-call invariants (call_rules.py).
+4. Replaying the input through the fold gives the same decision.
 
-5. The chain has the value that the checkpoint states.
-6. If the epoch table has this checkpoint, its records equal the records that the fold has made.
+At each checkpoint, it checks that:
 
-After the last partition it checks the order of the undo calls (verify_undo_order.py).
+5. The recomputed hash chain matches.
+6. The epoch table (the stored state of each call) equals the replayed state, if it was written at this checkpoint.
 
-After a fault it continues with the state that the log states, so that each fault is reported once.
+Finally it checks the order of undo calls across partitions. After a mismatch it adopts the logged state, so that each
+fault is reported once.
 
-If inputs were deleted, their calls cannot be folded again, but checks 1, 3 and 5 still work. If the first decisions are
-missing, the walk begins after the first checkpoint. Calls and ledgers from before are not folded.
-If bodies were erased (erasure.py), checks 1, 2 and 3 still work.
+Incomplete logs are verified as far as possible. With deleted inputs, checks 1, 3 and 5 still run. With erased payloads,
+checks 1 to 3 do. If the oldest decisions are missing, verification starts after the first checkpoint, and older calls
+and ledgers (append-only lists in the log) are not replayed.
 
-It holds in memory: a transaction, the bytes of the epoch table, the calls that the processor itself remembers, and a
-few numbers for each undo call. With `on_disk` the table and the closed calls are in temporary files.
+Memory holds one transaction, the encoded epoch table, the unexpired calls, and a small entry per undo call. `on_disk`
+moves the table and the closed calls to temporary files.
 """
 
 import sqlite3
@@ -85,7 +87,7 @@ _COUNTED: Final = {Verdict.OPEN: "calls", Verdict.COMMIT: "commits", Verdict.REJ
 
 
 class Counting:
-    """Counts the decisions of one partition for `proof`."""
+    """Adds one partition's statistics to `proof`."""
 
     def __init__(self, proof: Proof) -> None:
         self._proof = proof
@@ -93,7 +95,6 @@ class Counting:
         """The largest broker timestamp of the decided inputs."""
 
     def count(self, decision: Decision) -> None:
-        """Count the next decision."""
         counts = self._proof.counts
         counts["decisions"] += 1
         counted = _COUNTED.get(decision.verdict)
@@ -105,19 +106,21 @@ class Counting:
             counts["dispatches"] += 1
         timestamp_ms = decision.input.timestamp_ms
         if decision.reason is Reason.REPAIRED:
-            return  # it answers no record, so it has no time
+            # A repair has no input record, and so no timestamp.
+            return
         if timestamp_ms < self.newest_ms:
+            # Decided out of timestamp order.
             self._proof.departures += 1
             self._proof.largest_departure_ms = max(self._proof.largest_departure_ms, self.newest_ms - timestamp_ms)
         else:
             self.newest_ms = timestamp_ms
 
 
-# ---- the record that a decision answers -------------------------------------------------------------------------
+# ---- matching decisions to inputs ------------------------------------------------------------------------------------
 
 
 class Answers:
-    """Finds the inputs of one partition's decisions and reports their faults."""
+    """Pairs each decision with its input record, and reports inputs that are missing, skipped or decided twice."""
 
     def __init__(self, number: int, facts: TopicFacts, walk: Walk, notes: Notes, proof: Proof) -> None:
         self._number = number
@@ -126,10 +129,9 @@ class Answers:
         self._report = notes.decision
         self._proof = proof
         self.deleted = 0
-        """Decisions whose input was deleted."""
 
     def find(self, logged: LoggedDecision, decision: Decision) -> tuple[FoldInput | None, bool]:
-        """The input of the next decision, and whether the event is lost."""
+        """Return the decision's input (or None), and whether the input is lost rather than already consumed."""
         at = decision.input
         number = self._walk.number_of(decision.input)
         expected = 0
@@ -167,7 +169,6 @@ class Answers:
         self._report(FindingKind.MISSING_INPUT, logged.offset, decision, what, *differing)
 
     def undecided(self, skipped: Skipped | None) -> None:
-        """Report records that have no decision."""
         if skipped is None:
             return
         for offset in skipped.first_offsets:
@@ -190,11 +191,10 @@ class Checkpoints:
         self._facts = facts
         self._report = notes.decision
         self._made_anew: set[str] = set()
-        """Topics that were already reported as created again. Every checkpoint would repeat that."""
+        """Already reported. Otherwise every checkpoint would repeat the finding."""
 
     def compare_topics(self, last: LoggedDecision, stated: Checkpoint) -> None:
-        """Check that the checkpoint belongs to these topics. This comes before its decisions, because it explains their
-        faults."""
+        """Check that the checkpoint belongs to these topics. Run this first: a mismatch explains later findings."""
         facts = self._facts
         self._differs(
             last,
@@ -215,7 +215,6 @@ class Checkpoints:
                 self._differs(last, what, f"{topic} topic_id", topic_id, ids[topic])
 
     def compare_place(self, last: LoggedDecision, stated: Checkpoint, seq: int, next_offsets: Sequence[int]) -> None:
-        """Check the seq and the offsets of the checkpoint."""
         self._differs(last, "its seq is not that of its decision", "seq", stated.seq, seq)
         are = dict(zip(self._facts.input_topics, next_offsets, strict=True))
         for position in stated.inputs:
@@ -232,8 +231,10 @@ class Checkpoints:
 
 
 class Repairs:
-    """Checks the repairs of one partition. The skipped records cannot be verified, and are listed. Skipping records
-    that still exist is a contradiction."""
+    """Checks REPAIRED decisions, which skip inputs that were deleted before they were decided.
+
+    The skipped range is listed as unverified. Skipping a record that still exists is a finding.
+    """
 
     def __init__(self, number: int, walk: Walk, answers: Answers, notes: Notes, proof: Proof) -> None:
         self._number = number
@@ -242,11 +243,10 @@ class Repairs:
         self._report = notes.decision
         self._proof = proof
         self._open: list[tuple[LoggedDecision, Decision]] = []
-        """The repairs of the current transaction. Its checkpoint says how far they go."""
+        """The current transaction's repairs. Only its checkpoint shows how far they skip."""
 
     def note(self, logged: LoggedDecision, said: Decision, ours: Decision, names: tuple[str, ...]) -> None:
-        """Take a decision REPAIRED. `said` is in the log and `ours` is the expected one, both without fields for
-        information."""
+        """Compare a REPAIRED decision with the expected one, and queue it. Unhashed fields must be stripped."""
         self._open.append((logged, said))
         if said != ours:
             differing = first_difference(names, said, ours)
@@ -259,7 +259,7 @@ class Repairs:
         self._open = []
 
     def _check_skipped_records(self, logged: LoggedDecision, said: Decision, stated: list[int]) -> None:
-        """Check that a repair skips from the next undecided record on, and note these records as not verified."""
+        """Check that a repair starts at the next undecided offset, and list the skipped range as unverified."""
         at = said.input
         number = self._walk.number_of(at)
         inputs = self._walk.inputs
@@ -282,13 +282,13 @@ class Repairs:
         )
 
 
-# ---- before the first decision ----------------------------------------------------------------------------------
+# ---- setup -----------------------------------------------------------------------------------------------------------
 
 
 def begin_proof(archive: Archive) -> Proof:
-    """A proof before the first decision. Partitions that the archive lacks are listed as not verified.
+    """Create an empty report, with any missing partitions listed as unverified.
 
-    Raises LogError if any file of an export differs from its manifest.
+    Raises LogError if a file of an export does not match its manifest.
     """
     proof = Proof(archive.prefix)
     if isinstance(archive, DirectoryArchive):
@@ -303,36 +303,33 @@ def begin_proof(archive: Archive) -> Proof:
     return proof
 
 
-# ---- after the last decision ------------------------------------------------------------------------------------
-# The last checks of a partition, and the list of what could not be verified.
+# ---- final checks of a partition -------------------------------------------------------------------------------------
+# `proof.unverified` describes what could not be checked, and `proof.partly` holds the kinds of check affected.
 
 
 _SCHEMAS_NAMED: Final = 3
 
 
 class WalkEnd(NamedTuple):
-    """The end of the walk over a partition."""
+    """The state after a partition's last decision was replayed."""
 
     number: int
     seq: int
     chain: Chain
     begun_after: int
-    """The seq after which the walk began; 0 for the beginning of the log."""
+    """The seq after which verification started; 0 for a complete log."""
     has_tail: bool
-    """Whether unsealed decisions follow."""
     sound: bool
-    """Whether no contradiction was found."""
     log_start: int
     """The first offset of `decisions` that still exists."""
 
     @property
     def head(self) -> ChainHead:
-        """The chain at this end."""
         return ChainHead(self.number, self.seq, self.chain.decisions.hex(), self.chain.inputs.hex())
 
 
 def compare_end(end: WalkEnd, extent: Extent, report: Callable[..., None]) -> None:
-    """Check that the log ends at the place that its export has noted."""
+    """Check that the hash chain ends at the head recorded in the export's manifest."""
     noted = extent.ends_at
     if noted is None or noted == end.head:
         return
@@ -344,7 +341,7 @@ def compare_end(end: WalkEnd, extent: Extent, report: Callable[..., None]) -> No
 
 
 def end_of_table(end: WalkEnd, table: TableCheck, topic: str, proof: Proof, notes: Notes) -> None:
-    """Check that the epoch table was compared and is complete, or report why not."""
+    """Report an epoch table that is ahead of or behind the decisions, or that could not be compared."""
     at_seq = table.at_seq
     if at_seq is None:
         _without_checkpoint(end, table, topic, proof, notes)
@@ -382,7 +379,6 @@ def _without_checkpoint(end: WalkEnd, table: TableCheck, topic: str, proof: Proo
 def tell_unverified(
     proof: Proof, end: WalkEnd, topic: str, calls: Unverifiable, deleted_inputs: int, unknown_schemas: Counter[str]
 ) -> None:
-    """Report what could not be verified, and why."""
     if end.begun_after:
         proof.partly |= set(FindingKind)
         proof.unverified.append(
@@ -409,7 +405,7 @@ def tell_unverified(
         )
 
 
-# ---- the proof --------------------------------------------------------------------------------------------------
+# ---- verification ----------------------------------------------------------------------------------------------------
 
 
 _NEED_BODIES: Final = {
@@ -423,7 +419,7 @@ _NEED_BODIES: Final = {
 _FIELDS: Final = tuple(field.name for field in fields(Decision))
 
 Progress = Callable[[int, int, int], None]
-"""(partition, offsets read, number of offsets) of `decisions`. It is called now and then."""
+"""Called periodically with (partition, offsets read, total offsets) of `decisions`."""
 _SILENT: Final[Progress] = lambda partition, done, total: None  # noqa: E731
 _PROGRESS_EVERY: Final = 2_000
 
@@ -436,13 +432,13 @@ def prove(
     progress: Progress = _SILENT,
     on_disk: bool = False,
 ) -> Proof:
-    """Verify all partitions of an archive, or some of them.
+    """Verify the given partitions of a log, or all of them.
 
-    With `at_rest` no processor is writing, so an input without a decision is a finding. Otherwise it counts as lag.
-    With `on_disk` it is slower, and its memory does not grow with the calls.
+    `at_rest` asserts that no processor is running, so an undecided input is a finding instead of lag. `on_disk` is
+    slower, but keeps memory use independent of the number of calls.
 
-    Raises ClusterError if the cluster does not answer, LogError if records are deleted during the reading or a file of
-    an export was changed, UsageError for decisions with newer rules.
+    Raises ClusterError if the cluster is unreachable, LogError if records are deleted while reading or an export file
+    was modified, and UsageError for a newer rules version.
     """
     proof = begin_proof(archive)
     try:
@@ -511,32 +507,29 @@ class _PartitionProof:
         self._snapshots = SnapshotCheck()
         self._undos = UndoCalls(number, proof.undos)
         self._diverged: set[str] = set()
-        """Calls and ledgers whose first difference was reported, by their keys in the table."""
+        """Table keys of the calls and ledgers whose replay has diverged. Each is reported only once."""
         self._unfoldable_ledgers = UnfoldableLedgers()
         self._unverifiable = Unverifiable(on_disk)
         self._unknown_schemas: Counter[str] = Counter()
-        """Inputs that once decoded and do not now, counted by their schema."""
+        """The number of inputs per writer schema that can no longer be resolved."""
         self._decided_to = [0] * len(self._facts.input_topics)
-        """The next offset of each input in the last checkpoint."""
         self._begun_after = 0
         """The seq before the first verified decision; 0 if the log is complete from its beginning."""
         self._first_incarnation = 0
-        """Calls with a lower incarnation opened before that."""
+        """Calls with a lower incarnation (the offset of their ToolCall) opened before the verified range."""
         self._is_erased = False
-        """Whether the current transaction has lost its bodies."""
+        """Whether the current transaction's payloads were erased."""
         self._erased = 0
-        """The number of decisions in such transactions."""
         self._has_folded = False
-        """Whether an event was folded since the last such transaction."""
         self._ledgers_from = 0
-        """Ledgers with a lower incarnation are not folded."""
+        """Ledgers with a lower incarnation are not replayed."""
         self._table_after = 0
         """The table's records up to this seq are not compared."""
 
     def run(self, progress: Progress) -> None:
         topic = self._facts.decisions_topic
-        # Read the table first, then the end of the decisions, then that of the inputs. So each is complete in what
-        # follows.
+        # A processor may be running. Read the table, then the end offset of the decisions, then those of the inputs, so
+        # that whatever one refers to is present in the next.
         self._table = TableCheck(self._archive, self._number, self._notes.table, self._on_disk)
         bounds = self._archive.partition(self._number).bounds(topic)
         history = self._archive.partition(self._number)
@@ -547,7 +540,7 @@ class _PartitionProof:
         self._repairs = Repairs(self._number, walk, self._answers, self._notes, self._proof)
         size = bounds.high_watermark - bounds.earliest
         extent = self._archive.partitions[self._number]
-        beginning = extent.begins_after is None and bounds.earliest > 0  # then the first decisions may be missing
+        beginning = extent.begins_after is None and bounds.earliest > 0
         if extent.begins_after is not None:
             self._begin_after(extent.begins_after)
         count = 0
@@ -599,10 +592,7 @@ class _PartitionProof:
         return Head(before.seq, before.chain.decisions)
 
     def _note_void(self, decisions: list[LoggedDecision]) -> None:
-        """Note a run of decisions that no checkpoint seals.
-
-        Report it if only its checkpoint names a wrong predecessor.
-        """
+        """List void decisions. If they hash correctly, their checkpoint's predecessor link is corrupt: report that."""
         first = decisions[0]
         last = decisions[-1]
         assert first.decision is not None
@@ -620,7 +610,7 @@ class _PartitionProof:
         )
 
     def _begin_with(self, last: LoggedDecision, decision: Decision) -> None:
-        """The first decisions are missing, so the verification begins after the first checkpoint."""
+        """Start verifying a truncated log after its first remaining checkpoint."""
         checkpoint = decision.checkpoint
         assert checkpoint is not None
         self._checkpoints.compare_topics(last, checkpoint)
@@ -628,7 +618,7 @@ class _PartitionProof:
         self._begin_after(replace(checkpoint, seq=decision.seq))
 
     def _begin_after(self, checkpoint: Checkpoint) -> None:
-        """Begin after this checkpoint and take it as it is."""
+        """Initialize the replay state from a trusted checkpoint."""
         stated = self._stated_offsets(checkpoint)
         self._begun_after = self._table_after = self._partition.seq = checkpoint.seq
         self._first_incarnation = self._ledgers_from = stated[INPUT_TOPICS.index("tool-calls")]
@@ -662,13 +652,14 @@ class _PartitionProof:
             self._proof.partly |= _NEED_BODIES
             self._proof.unverified.append(f"{self._number}: {self._erased:,} decisions {NOT_RECOMPUTED}")
 
-    # ---- a transaction ----------------------------------------------------------------------------------------------
+    # ---- per-transaction checks --------------------------------------------------------------------------------------
 
     def _transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint, told_before: int) -> None:
-        """`told_before` is the number of findings about checkpoints before this one."""
+        """Check each decision, expire calls as the processor did, then check the checkpoint and the epoch table."""
         in_force = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         if self._partition.seq == 0:
-            self._partition.parameters = in_force  # the first transaction states its own parameters
+            # A checkpoint's parameters apply from the next transaction on, except in the very first one.
+            self._partition.parameters = in_force
         elif in_force != self._partition.parameters and not self._only_forgets(transaction, in_force):
             stated = ParametersStated(self._number, checkpoint.seq, in_force.retention_ms, in_force.max_body_bytes)
             self._proof.note_parameters(stated)
@@ -685,7 +676,7 @@ class _PartitionProof:
             self._check_decision(logged)
         self._repairs.end(self._stated_offsets(checkpoint))
         lacking = self._is_erased or self._answers.deleted > deleted_before
-        # Decisions that were not folded also count for stream time.
+        # Decisions that could not be replayed also advance stream time.
         newest_ms = max(logged.decision.input.timestamp_ms for logged in transaction if logged.decision is not None)
         moved_ms = min(newest_ms, checkpoint.stream_time_ms)
         self._partition.stream_time_ms = max(self._partition.stream_time_ms, moved_ms)
@@ -698,7 +689,7 @@ class _PartitionProof:
             self._calls.drop_call(call_id)
         self._rules.forget((*ended.forgotten, *forgotten))
         self._diverged.difference_update(ended.forgotten)
-        # The processor's clock may have limited stream time, but not below a value that it had already reached.
+        # Stream time is capped by the processor's clock, but never decreases.
         stream_time_ms = max(self._partition.stream_time_ms, min(newest_ms, clock_ms))
         self._checkpoint(transaction[-1], first.seq, checkpoint, lacking, stream_time_ms)
         self._decided_to = self._stated_offsets(checkpoint)
@@ -710,7 +701,7 @@ class _PartitionProof:
             self._proof.table_calls += self._table.compare(same, self._calls, self._untrusted, self._table_after)
 
     def _only_forgets(self, transaction: list[LoggedDecision], stated: Parameters) -> bool:
-        """Whether an archive of a file shortens the retention for one transaction, or restores it."""
+        """Whether this is `epochfence archive` briefly shortening a log file's retention, or restoring it."""
         before = self._partition.parameters
         return (
             UNTIL_ARCHIVED_MS in (stated.retention_ms, before.retention_ms)
@@ -719,13 +710,14 @@ class _PartitionProof:
         )
 
     def _has_lost_bodies(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> bool:
+        """Require both the erasure marker and a hash mismatch, because a client could forge the marker."""
         if not any(logged.decision is not None and is_marked(logged.decision) for logged in transaction):
             return False
         bare = (self._outputs.chained(logged.value, logged.decision) for logged in transaction if logged.decision)
         return sha256(self._chain.head.decisions + b"".join(bare)).digest() != checkpoint.chain.decisions
 
     def _begin_erased(self, decisions: int, checkpoint: Checkpoint) -> None:
-        """An erased request does not name its ledger, so no earlier ledger can be folded."""
+        """Stop replaying all existing ledgers, since an erased request no longer shows which one it changed."""
         self._erased += decisions
         self._ledgers_from = self._stated_offsets(checkpoint)[INPUT_TOPICS.index("tool-calls")]
         self._table_after = checkpoint.seq
@@ -740,8 +732,7 @@ class _PartitionProof:
     def _checkpoint(
         self, last: LoggedDecision, first_seq: int, stated: Checkpoint, lacking: bool, stream_time_ms: int
     ) -> None:
-        """Compare the chain and all fields of the checkpoint. `lacking` says that inputs of the transaction were
-        deleted."""
+        """Compare the checkpoint's hash chain, stream time and position with the replayed values."""
         computed = self._chain.next_head()
         where = f"it breaks in the transaction of seq {first_seq} to {self._partition.seq}"
 
@@ -752,7 +743,8 @@ class _PartitionProof:
             differs(FindingKind.DECISIONS_CHAIN, where, "chain.decisions", stated.chain.decisions, computed.decisions)
         if not lacking and computed.inputs != stated.chain.inputs:
             differs(FindingKind.INPUTS_CHAIN, where, "chain.inputs", stated.chain.inputs, computed.inputs)
-        self._chain.commit(stated.chain)  # continue with the stated value, so that the next fault is a new one
+        # Adopt the logged value, so that one break does not fail every later checkpoint.
+        self._chain.commit(stated.chain)
         if stream_time_ms != stated.stream_time_ms:
             differs(
                 FindingKind.CHECKPOINT,
@@ -764,10 +756,10 @@ class _PartitionProof:
             self._partition.stream_time_ms = stated.stream_time_ms
         self._checkpoints.compare_place(last, stated, self._partition.seq, self._inputs.next_offsets)
 
-    # ---- a decision ------------------------------------------------------------------------------------------------
+    # ---- per-decision checks -----------------------------------------------------------------------------------------
 
     def _check_decision(self, logged: LoggedDecision) -> None:
-        """Check one decision: its seq, its place in the chain, its fold, and the rules of its call."""
+        """Run checks 1 to 4 on a decision, and add it to the hash chain."""
         decision = logged.decision
         assert decision is not None
         if decision.rules_version > RULES_VERSION:
@@ -809,20 +801,19 @@ class _PartitionProof:
         self._partition.seq = decision.seq
 
     def _opened_before(self, decision: Decision) -> bool:
-        """Whether the decision is about a call that opened before the verified part."""
         if not self._begun_after or decision.call_seq < 2 or decision.call_id in self._calls:
             return False
         return decision.incarnation is None or decision.incarnation < self._first_incarnation
 
     def _bare(self, logged: LoggedDecision, decision: Decision) -> bytes:
-        """The bytes that the chain covers. This also removes the fields for information from the decision."""
+        """Clear the fields that the hash chain does not cover, in place, and return the bytes that it does."""
         chained = self._outputs.chained(logged.value, decision)
         decision.decided_at_ms = 0
         decision.checkpoint = None
         return chained
 
     def _answered(self, logged: LoggedDecision, decision: Decision) -> Event | None:
-        """Fold the event of the decision again and return it, or None."""
+        """Find the decision's input, then hash and replay it if possible. Returns its event, if available."""
         said, is_lost = self._answers.find(logged, decision)
         if is_lost or self._is_erased:
             self._lose(decision)
@@ -841,14 +832,14 @@ class _PartitionProof:
         return said.event
 
     def _lose(self, decision: Decision) -> None:
-        """The input is missing, so the later states of its call are unknown."""
+        """Stop replaying the decision's call or ledger, because its input is unavailable."""
         if decision.call_seq:
             self._unverifiable.add(decision.call_id, self._partition.record(decision.call_id))
         elif is_about_ledger(decision) and not self._unfoldable_ledgers.follow(decision, 0, is_lost=True):
             self._calls.drop_ledger(key_in_table(decision.call_id))
 
     def _refold(self, logged: LoggedDecision, logged_bare: Decision, said: FoldInput) -> None:
-        """`logged_bare` is the decision without the fields for information."""
+        """Report if the fold decides differently. `decision` must have its unhashed fields stripped."""
         call_id = logged_bare.call_id
         if not logged_bare.call_seq and is_about_ledger(logged_bare):
             call_id = key_in_table(call_id)
@@ -872,16 +863,16 @@ class _PartitionProof:
         )
 
 
-# ---- several processes ------------------------------------------------------------------------------------------
+# ---- parallel verification -------------------------------------------------------------------------------------------
 
 
 def prove_in(
     workers: int, archive: Archive, open_archive: Callable[[], Archive], partitions: Sequence[int], progress: Progress
 ) -> Proof:
-    """Verify a log that may be in use, in several processes. `progress` is called for whole partitions.
+    """Verify a possibly live log in worker processes. `progress` is called once per partition.
 
-    Each process calls `open_archive`, so it must be a function of a module, or a `partial` of one. Each process needs
-    the memory for its partition. Raises the errors of `prove`, and EpochfenceError if a process was killed.
+    Each worker calls `open_log`, which must be picklable, and needs enough memory for one partition. Raises the same
+    errors as `prove`, and EpochfenceError if a worker is killed.
     """
     proof = begin_proof(archive)
     processes = min(workers, max(len(partitions), 1))
@@ -909,4 +900,4 @@ def _prove_one(open_archive: Callable[[], Archive], number: int) -> Proof:
 
 
 End = WalkEnd
-"""Its name up to release 0.3.0."""
+"""Legacy alias, used up to release 0.3.0."""

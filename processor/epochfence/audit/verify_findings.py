@@ -1,4 +1,11 @@
-"""The result of a verification: counts, findings, and claims with their verdicts."""
+"""The result types of `epochfence audit verify`.
+
+A `Proof` is the verification report. It collects a `Finding` for each fault, and derives from them whether each of the
+guarantees in `CLAIMS` holds.
+
+The *fold* is the pure function that decides each event. The *chain* is a running hash over decisions and inputs, stored
+in the checkpoint that ends each transaction. In messages, an *answer* is the result of a tool or a compensation.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -11,7 +18,7 @@ from epochfence.log.interface import TopicFacts
 from epochfence.protocol.decisions import Chain, Decision, Dispatch
 from epochfence.protocol.events import Input
 
-# ---- a difference in words --------------------------------------------------------------------------------------
+# ---- field differences -----------------------------------------------------------------------------------------------
 
 
 _LONGEST = 200
@@ -31,7 +38,7 @@ class FieldDifference(NamedTuple):
 
 
 def first_difference(names: Sequence[str], logged: object, computed: object) -> FieldDifference:
-    """The first field in which two values differ. In a dispatch, an input or a chain it is the inner field."""
+    """Return the first field that differs, descending into nested records. At least one must differ."""
     name = next(name for name in names if getattr(logged, name) != getattr(computed, name))
     ours = getattr(logged, name)
     theirs = getattr(computed, name)
@@ -43,14 +50,14 @@ def first_difference(names: Sequence[str], logged: object, computed: object) -> 
 
 
 def difference(name: str, logged: object, computed: object) -> FieldDifference:
-    """The difference in one field."""
+    """Format two unequal values. If they print alike, such as payloads of equal length, prefix one with "other"."""
     ours = shown(name, logged)
     theirs = shown(name, computed)
     return FieldDifference(name, ours, f"other {theirs}" if ours == theirs else theirs)
 
 
 def shown(name: str, value: Any) -> str:
-    """A value of a field, in a few words."""
+    """Format a value briefly. Payloads are shown only by their length."""
     if value is None:
         return "null"
     if isinstance(value, bytes):
@@ -70,7 +77,7 @@ def shown(name: str, value: Any) -> str:
 
 
 MAX_FINDINGS = 1_000
-"""More findings are counted and not kept, so that a badly damaged log does not fill the memory."""
+"""Further findings are only counted, so that a badly corrupted log does not exhaust memory."""
 
 
 class FindingKind(StrEnum):
@@ -79,53 +86,51 @@ class FindingKind(StrEnum):
     NOT_A_DECISION = "NOT_A_DECISION"
     """A record of `decisions` does not decode, or its key is not its call_id."""
     SEQ_GAP = "SEQ_GAP"
-    """A decision is missing, doubled or out of order."""
+    """A decision is missing, duplicated or out of order."""
     CALL_SEQ_GAP = "CALL_SEQ_GAP"
-    """A decision about one call is missing, doubled or out of order."""
+    """A decision is missing, duplicated or out of order within one call."""
     UNDECIDED_INPUT = "UNDECIDED_INPUT"
-    """An input record has no decision. At the end of a log in use that is lag."""
+    """An input record has no decision. At the end of a live log, this counts as lag instead."""
     DOUBLE_DECISION = "DOUBLE_DECISION"
-    """An input record has a second decision, or one out of its order."""
+    """An input record was decided twice, or out of order."""
     MISSING_INPUT = "MISSING_INPUT"
-    """A decision answers a record that does not exist, or has another timestamp."""
+    """A decision refers to an input record that does not exist or has a different timestamp."""
     DECISIONS_CHAIN = "DECISIONS_CHAIN"
     """The chain over the decisions breaks. One was lost, added, moved or edited."""
     INPUTS_CHAIN = "INPUTS_CHAIN"
     """The chain over the inputs breaks. One was changed after its decision."""
     HEAD = "HEAD"
-    """The chain does not end where the export has noted its end."""
+    """The chain does not end at the value in the export's manifest."""
     CHECKPOINT = "CHECKPOINT"
     """A checkpoint contradicts the decisions before it, or the topics."""
     TORN_TRANSACTION = "TORN_TRANSACTION"
-    """Not used any more. Unsealed decisions are no contradiction (Proof.void)."""
+    """No longer reported. Decisions without a checkpoint are listed in `Proof.void`."""
     REFOLD = "REFOLD"
-    """The fold gives another decision than the log. Each call is reported once, without later differences."""
+    """Replaying an input gives a different decision. Only the first difference per call is reported."""
     SECOND_COMMIT = "SECOND_COMMIT"
-    """Two epochs of one incarnation committed, or a commit changed."""
+    """A call committed twice, or its committed epoch changed."""
     STALE_ACCEPTED = "STALE_ACCEPTED"
-    """An answer with an old fence token was accepted, or rejected without a reason."""
+    """A result with a stale fence token was accepted, or rejected without a reason."""
     UNRELEASED_ACCEPTED = "UNRELEASED_ACCEPTED"
-    """An answer was accepted, but no decision had released its dispatch."""
+    """A result was accepted for work that was never dispatched."""
     ANSWERED_EARLY = "ANSWERED_EARLY"
-    """An accepted answer is older than the decision that released its dispatch. Its sender did not wait, or the
-    brokers' clocks differ. The log does not contradict itself."""
+    """An accepted result predates its dispatch: the client did not wait, or the brokers' clocks are skewed."""
     TABLE = "TABLE"
     """`epoch-table` differs from the fold's result, or has a checkpoint that no decision has."""
     SNAPSHOT = "SNAPSHOT"
     """A snapshot of the unfinished calls is damaged, or differs from the decisions before it."""
     UNDONE_EARLY = "UNDONE_EARLY"
-    """A rollback or an outer call began an undo before the undo of a later call was over, or the brokers' clocks
-    differ. The log does not contradict itself."""
+    """An undo started before the undo of a newer call had finished, or the brokers' clocks are skewed."""
     UNDONE_TWICE = "UNDONE_TWICE"
-    """Two calls have rolled back one success. The log does not contradict itself."""
+    """The same successful call was rolled back twice."""
 
 
 OF_SENDERS = frozenset({FindingKind.ANSWERED_EARLY, FindingKind.UNDONE_EARLY, FindingKind.UNDONE_TWICE})
-"""The faults of clients. All others are contradictions of the log."""
+"""Findings caused by clients. Any other kind is a *contradiction*: the log itself is inconsistent."""
 
 
 class Finding(NamedTuple):
-    """A fault with its place. The detail never contains a payload or an argument."""
+    """A fault and its location. `detail` never contains payloads or arguments."""
 
     kind: FindingKind
     topic: str
@@ -134,9 +139,8 @@ class Finding(NamedTuple):
     call_id: str | None
     detail: str
     seq: int | None = None
-    """The seq of the decision, or None."""
     field: str | None = None
-    """The field that differs, with both values. A body is shown by its length."""
+    """The field that differs, if any. `logged` and `computed` are its two values."""
     logged: str | None = None
     computed: str | None = None
 
@@ -153,7 +157,7 @@ class Finding(NamedTuple):
 
 
 class ProofClaim(NamedTuple):
-    """A claim about the log. It is true if no finding has one of these kinds."""
+    """A guarantee that holds unless there is a finding of a kind in `broken_by`."""
 
     text: str
     broken_by: frozenset[FindingKind]
@@ -187,7 +191,7 @@ CLAIMS = (
         "succeeded calls are taken back newest first, and none twice", frozenset({_K.UNDONE_EARLY, _K.UNDONE_TWICE})
     ),
 )
-"""Every kind of finding makes one of them false."""
+"""Every `FindingKind` breaks one of these claims."""
 
 
 NEED_INPUTS = frozenset(
@@ -203,21 +207,20 @@ NEED_INPUTS = frozenset(
         _K.UNDONE_TWICE,
     }
 )
-"""If inputs were deleted, these faults cannot be found."""
 
 
 class ParametersStated(NamedTuple):
-    """A change of parameters in a checkpoint. The chain does not cover them."""
+    """A change of processor parameters, recorded in a checkpoint. The chain does not cover it."""
 
     partition: int
     seq: int
-    """They apply after this seq."""
+    """The new parameters apply after this seq."""
     retention_ms: int
     max_body_bytes: int
 
 
 class VoidDecisions(NamedTuple):
-    """Void decisions. A late commit or abort has left them, and their inputs were decided again."""
+    """Invalid decisions left behind by a delayed transaction commit or abort. Their inputs were decided again."""
 
     partition: int
     first_offset: int
@@ -234,7 +237,7 @@ class VoidDecisions(NamedTuple):
 
 
 class ChainHead(NamedTuple):
-    """The end of a partition's chain. Keep it in another place, and it shows whether the topic was rewritten."""
+    """The latest hashes of a partition's chain. Store them outside the log to detect a rewritten topic."""
 
     partition: int
     seq: int
@@ -257,37 +260,34 @@ COUNTED = (
 
 @dataclass
 class Proof:
-    """The result of a verification for the topics with one prefix."""
+    """The report of a verification. `findings`, `parameter_changes` and `void` are capped at MAX_FINDINGS."""
 
     prefix: str
     counts: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(COUNTED, 0)))
     findings: list[Finding] = field(default_factory=list)
-    """The first MAX_FINDINGS of them."""
     contradiction: Finding | None = None
-    """The first fault of the log itself. Faults of senders that did not wait are left out."""
+    """The first finding that is not in CLIENT_FAULTS."""
     findings_by_kind: Counter[FindingKind] = field(default_factory=Counter)
-    """The number of all findings of each kind."""
+    """Counts all findings, including those beyond the cap."""
     heads: list[ChainHead] = field(default_factory=list)
     """One for each partition that has a decision."""
     refolded: int = 0
-    """Decisions that were folded again."""
+    """The number of decisions replayed."""
     table_calls: int = 0
     """Records of the epoch table that were compared."""
     undecided: int = 0
     """Input records after the last checkpoint. If the log is in use, they are lag."""
     departures: int = 0
-    """Decisions about a record that is older, by the broker's clock, than the record before it."""
+    """The number of inputs that were decided out of broker timestamp order."""
     largest_departure_ms: int = 0
     parameter_changes: list[ParametersStated] = field(default_factory=list)
-    """The first MAX_FINDINGS of them."""
     unverified: list[str] = field(default_factory=list)
     """One sentence for each part that could not be verified."""
     partly: set[FindingKind] = field(default_factory=set)
-    """Kinds of damage that were not checked everywhere."""
+    """The checks that could cover only part of the log."""
     void: list[VoidDecisions] = field(default_factory=list)
-    """The first MAX_FINDINGS of them."""
     undos: list[UndoCall] = field(default_factory=list, repr=False)
-    """The undo calls, until all partitions are read."""
+    """Working state for the undo order check, cleared once all partitions are read."""
 
     @property
     def holds(self) -> bool:
@@ -301,7 +301,7 @@ class Proof:
 
     @property
     def contradictions(self) -> int:
-        """The number of findings without those about senders that did not wait."""
+        """The number of findings, excluding CLIENT_FAULTS."""
         return self.findings_by_kind.total() - sum(self.findings_by_kind[kind] for kind in OF_SENDERS)
 
     def add(self, finding: Finding) -> None:
@@ -324,7 +324,7 @@ class Proof:
             self.void.append(void)
 
     def add_all(self, other: "Proof") -> None:
-        """Add the result of other partitions."""
+        """Merge in the report for other partitions."""
         self.counts.update(other.counts)
         self.findings_by_kind.update(other.findings_by_kind)
         self.findings += other.findings[: MAX_FINDINGS - len(self.findings)]
@@ -375,9 +375,6 @@ class Proof:
             "findings_by_kind": {str(kind): count for kind, count in self.findings_by_kind.items()},
             "chain": [head._asdict() for head in self.heads],
         }
-
-
-# ---- adding a finding -------------------------------------------------------------------------------------------
 
 
 class Notes:

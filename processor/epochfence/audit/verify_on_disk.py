@@ -1,6 +1,6 @@
-"""Keeps the remembered calls of a verification in temporary files, so that its memory does not grow with the log.
+"""Mappings that spill to temporary SQLite databases, so that a large log can be verified in bounded memory.
 
-SQLite deletes each file at once, and the system frees it when it is closed. Raises sqlite3.Error if the disk is full.
+SQLite unlinks temporary files on creation, so they need no cleanup. Writes raise sqlite3.Error if the disk is full.
 """
 
 import pickle
@@ -27,7 +27,7 @@ def _temporary(*statements: str) -> sqlite3.Connection:
 
 
 class DiskDict(MutableMapping[Key, Value]):
-    """A mapping with only its newest values in memory. A value may be changed in place right after it was read."""
+    """An LRU cache that evicts to disk. Mutate a value only right after reading it, while it is still cached."""
 
     def __init__(self) -> None:
         self._newest: OrderedDict[Key, Value] = OrderedDict()
@@ -52,6 +52,7 @@ class DiskDict(MutableMapping[Key, Value]):
             self._db.execute("INSERT INTO older VALUES (?, ?)", (oldest, pickle.dumps(its_value)))
 
     def __delitem__(self, key: Key) -> None:
+        # Move the entry into the cache, or raise KeyError.
         self[key]
         del self._newest[key]
 
@@ -59,7 +60,7 @@ class DiskDict(MutableMapping[Key, Value]):
         return len(self._newest) + int(self._db.execute("SELECT count(*) FROM older").fetchone()[0])
 
     def __iter__(self) -> Iterator[Key]:
-        """The keys. Values may be read meanwhile."""
+        """Iterate over a copy of the keys, because reading values moves entries between cache and disk."""
         keys = _temporary("CREATE TABLE keys (key)")
         keys.executemany("INSERT INTO keys VALUES (?)", self._db.execute("SELECT key FROM older"))
         keys.executemany("INSERT INTO keys VALUES (?)", zip(self._newest))
@@ -67,14 +68,16 @@ class DiskDict(MutableMapping[Key, Value]):
 
 
 def new_dict(on_disk: bool) -> MutableMapping[Any, Any]:
-    """An empty mapping."""
     if on_disk:
         return DiskDict[str, Any]()
     return {}
 
 
 class FoldedCalls(Mapping[str, CallRecord]):
-    """All calls and ledgers of a partition. With `on_disk` this is its store for closed ones: see ClosedCalls."""
+    """The call and ledger records that replaying a partition has produced, by key.
+
+    With `on_disk`, the partition also uses this object as its `ClosedCallStore`.
+    """
 
     def __init__(self, partition: Partition, on_disk: bool) -> None:
         self._partition = partition
@@ -93,25 +96,24 @@ class FoldedCalls(Mapping[str, CallRecord]):
         return self._db.execute(statement, values)
 
     def recall(self, call_id: str) -> CallRecord | None:
-        """The record of a closed call on disk, or None."""
+        """Load a closed call from disk, or return None."""
         rows = list(self._rows("SELECT value FROM closed WHERE key = ?", call_id.encode()))
         if not rows:
             return None
         return self._decoder.record(rows[0][0])
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
-        """The calls on disk that were closed before a time, as (closed_at_ms, call_id), oldest first."""
+        """Return (closed_at_ms, call_id) for the stored calls that closed before `before_ms`, oldest first."""
         rows = self._rows("SELECT closed_at_ms, key FROM closed WHERE closed_at_ms < ? ORDER BY 1", before_ms)
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
 
     def commit(self, ended: TableChanges) -> None:
-        """Commit the partition's transaction."""
         if self._db is not None:
             self._store(ended)
         self._partition.commit()
 
     def _store(self, ended: TableChanges) -> None:
-        """Write the calls that a transaction has closed to disk, and delete those that it has opened or forgotten."""
+        """Store the calls that a transaction closed, and delete those that it reopened or expired."""
         for call_id in (*ended.forgotten, *ended.changed):
             record = ended.changed.get(call_id)
             if record is None or record.closed_at_ms is None:

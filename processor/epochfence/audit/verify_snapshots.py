@@ -1,7 +1,8 @@
-"""Checks the snapshots of a partition, which the chain does not cover.
+"""Verifies a partition's snapshots against its decisions, since the hash chain does not cover them.
 
-The processor makes them from its records. This check uses only the decisions: a start from a snapshot must get those
-about each unfinished call, and must not take a finished call for an open one.
+A snapshot is an index, attached to the last decision of some transactions, that lists the seqs of the decisions about
+each unfinished call. Clients start from it instead of reading the whole partition. So it must not omit a decision about
+an unfinished call, or make a finished call look open.
 """
 
 from typing import Final
@@ -15,26 +16,27 @@ from epochfence.wire.errors import DecodeError
 from epochfence.wire.snapshots import decode_snapshot
 
 _MAX_CALLS: Final = 20_000
-"""No more calls are followed at a time. That is ten times the number that a snapshot lists."""
+"""Bounds memory use. Ten times the number of calls that a snapshot can list."""
 
 
 class SnapshotCheck:
-    """Give it each transaction of a partition that counts. All calls are known by their incarnations."""
+    """Rebuilds the expected snapshot. Calls are keyed by incarnation, the offset of the event that opened them."""
 
     def __init__(self) -> None:
         self._unfinished: dict[int, SnapshotEntry] = {}
         self._reported_ms: dict[int, int] = {}
-        """The closed calls with a reported effect, and the stream time of the report. They may be forgotten."""
+        """The stream time at which a closed call had a late effect reported. It is listed until it expires."""
         self._ended_seq: dict[int, int] = {}
-        """The calls that have ended since the last snapshot."""
+        """The final seq of each call that finished since the last snapshot."""
         self._forgotten_before_ms = 0
         self._retention_ms = 0
 
     def fault_in(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> str | None:
-        """Take a transaction. Returns what is wrong with the snapshot on its last decision, if it has one."""
+        """Apply the next valid transaction. If it carries a faulty snapshot, return a description of the fault."""
         for logged in transaction:
             if logged.decision is not None:
                 self._take(logged.decision, checkpoint.stream_time_ms)
+        # A change of retention takes effect one transaction later.
         retention_ms = self._retention_ms or checkpoint.retention_ms
         self._forgotten_before_ms = max(self._forgotten_before_ms, checkpoint.stream_time_ms - retention_ms)
         self._retention_ms = checkpoint.retention_ms
@@ -51,6 +53,7 @@ class SnapshotCheck:
         return fault
 
     def _take(self, decision: Decision, stream_time_ms: int) -> None:
+        # The mark is the decision's seq, negated for a failed undo that escalates, or 0 if snapshots omit it.
         mark = mark_of(decision)
         if not mark:
             return
@@ -79,10 +82,12 @@ class SnapshotCheck:
     def _compare(self, snapshot: Snapshot) -> str | None:
         listed = {entry.incarnation: entry for entry in snapshot.entries}
         for call, expected in self._unfinished.items():
+            # Clients read everything from `read_from_seq` on, so newer calls need no entry.
             if expected.first_seq >= snapshot.read_from_seq:
                 break
             entry = listed.get(call)
             seqs = entry.seqs if entry is not None and expected.tool in ("", entry.tool) else []
+            # A snapshot may omit repeated undo failures (negative marks), but never the latest decision.
             needed = [mark for mark in expected.marks if mark > 0] + expected.seqs[-1:]
             for seq in needed:
                 if seq < snapshot.read_from_seq and seq not in seqs:

@@ -1,9 +1,8 @@
-"""Compares the epoch table with the state that the fold gives.
+"""Compares the epoch table with the state that `audit verify` gets by replaying the log.
 
-The table is read before the decisions. So its checkpoint is surely among them, even if a processor is running. The
-comparison happens at the decision with this checkpoint.
-
-It holds the newest value of each key in memory, like a start of the processor.
+The epoch table is a compacted topic with one record per call, plus a checkpoint with the seq of the last decision that
+it reflects. The verifier loads it first and calls `compare` when the replay reaches that seq. Reading the table before
+the decisions guarantees that they include this seq, even while a processor is running.
 """
 
 from collections.abc import Callable, Mapping, MutableMapping
@@ -23,13 +22,14 @@ _FIELDS = tuple(field.name for field in fields(CallRecord))
 _POINT_FIELDS = tuple(field.name for field in fields(Checkpoint))
 
 Report = Callable[[str | None, str, str | None, object, object], None]
-"""(call_id, detail, field, the table's value, the fold's value)."""
+"""Called with (call_id, detail, field, value in the table, replayed value)."""
 
 
 def has_lost_its_end(history: PartitionHistory, topic: str, read_to: int, at_seq: int, last_seq: int) -> bool:
-    """Whether the table lacks more decisions than a processor ever leaves out.
+    """Whether the table lags further behind the decisions than a processor ever lets it.
 
-    It was read before `decisions`, and had the seq `at_seq`. If it has a newer checkpoint now, nothing is lost.
+    The table had `table_seq` when it was read up to `end_offset`. A newer checkpoint since then means that the
+    processor has merely moved on, and nothing was lost.
     """
     if last_seq - at_seq < TABLE_MAX_BEHIND:
         return False
@@ -38,7 +38,7 @@ def has_lost_its_end(history: PartitionHistory, topic: str, read_to: int, at_seq
 
 
 class TableCheck:
-    """Partition `number` of the table. `at_seq` is the seq of its checkpoint, or None."""
+    """Loads one partition of the epoch table, keeping the latest value of each key."""
 
     def __init__(self, archive: Archive, number: int, report: Report, on_disk: bool = False) -> None:
         self._report = report
@@ -60,7 +60,6 @@ class TableCheck:
         self.compared = False
         value = self._newest.pop(CHECKPOINT_KEY, None)
         self.records = len(self._newest)
-        """The number of calls in the table."""
         if value is not None:
             try:
                 self._checkpoint = self._decoder.checkpoint(value)
@@ -70,7 +69,6 @@ class TableCheck:
 
     @property
     def at_seq(self) -> int | None:
-        """The seq of the last decision in the table."""
         if self._checkpoint is None:
             return None
         return self._checkpoint.seq
@@ -90,10 +88,10 @@ class TableCheck:
         untrusted: Callable[[str], bool],
         after_seq: int,
     ) -> int:
-        """Compare the table with the fold's records, except `untrusted` ones. Returns the number of compared calls.
+        """Report each difference from the replayed calls, and return the number of calls compared.
 
-        `stated` is the checkpoint of the decision with the same seq, or None if that one is wrong. Calls without a
-        decision after `after_seq` are not compared, because the walk began there.
+        `expected_checkpoint` is that of the decision with the same seq, or None if it is itself faulty. Calls last
+        changed at or before `base_seq` predate the replay and are skipped.
         """
         self.compared = True
         if stated is not None and self._checkpoint != stated:
@@ -120,6 +118,7 @@ class TableCheck:
         except DecodeError as error:
             self._report(call_id, f"its record cannot be read: {error}", None, None, None)
             return True
+        # Skip records that predate the replay, and ledgers that were rebuilt without their archived beginning.
         if (folded is None and record.seq <= after_seq) or is_taken_up(record):
             return False
         if folded is None:

@@ -1,7 +1,10 @@
-"""Checks the calls that undo succeeded calls: their order within a rollback or an outer call, and that each is single.
+"""Verifies that successful calls are rolled back newest first, and at most once.
 
-These calls lie in different partitions. So each partition only collects them, and the check comes after the last one.
-It compares the times of different brokers. A finding is the fault of a client or of a clock, and not of the log.
+A successful call is rolled back by a separate *undo call*. Its `order` label gives the rollback or parent call that it
+belongs to (`group`), and the position of the original call in it (`entry`).
+
+Related undo calls can be in different partitions, so they are collected first and checked at the end. That compares
+timestamps from different brokers, so a finding indicates a client bug or clock skew, not a corrupt log.
 """
 
 from collections import defaultdict
@@ -16,7 +19,7 @@ from epochfence.protocol.vocabulary import Verdict
 
 @dataclass(slots=True)
 class UndoCall:
-    """An undo call, with the place of the decision that opened it. Times are the brokers'."""
+    """An undo call, with the position of the decision that opened it. Times are broker timestamps."""
 
     call_id: str
     partition: int
@@ -37,7 +40,6 @@ class UndoCalls:
         self._open: dict[str, UndoCall] = {}
 
     def take(self, decision: Decision, event: Event | None, offset: int) -> None:
-        """Take the next decision, with its event and its offset."""
         if not decision.call_seq or not is_undo(decision.call_id):
             return
         call_id = decision.call_id
@@ -54,7 +56,7 @@ class UndoCalls:
 
 
 def second_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]]:
-    """Yield each undo call with an earlier undo call that has rolled back the same success."""
+    """Yield (duplicate, first) for undo calls that roll back the same successful call."""
     first: dict[tuple[str, int], UndoCall] = {}
     for undo in undos:
         earlier = first.setdefault((undo.call_id, undo.order.incarnation), undo)
@@ -63,7 +65,7 @@ def second_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall
 
 
 def early_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]]:
-    """Yield each undo call with the undo of a later call that it has not waited for."""
+    """Yield (undo, blocker) for each undo that started before the undo of a newer call had finished."""
     groups: dict[str, list[UndoCall]] = defaultdict(list)
     for undo in undos:
         if undo.order.group:

@@ -1,10 +1,11 @@
-"""Decides the events of a log again with one change, and shows what would be different.
+"""Replays a log with one hypothetical change, and reports which decisions would differ.
 
-It folds the log twice, as it is and with the change, and compares the decisions about each input record. If the first
-fold does not repeat the log, the comparison stops. Both use the stream time of the log. Calls that cannot be folded are
-counted and left out: those that opened before the first decision, or have a deleted input.
+For example: what if this result had arrived before that timeout? Each event is decided twice, in a *baseline* replay
+that must reproduce the log, and in a *modified* replay with the change. Results call the two sides `logged` and
+`computed`. Both use the log's stream time. Calls with a deleted input, or that opened before the first available
+decision, are counted and skipped.
 
-It holds in memory: twice what the processor itself remembers, and the calls that differ.
+Memory use is twice the processor's state, plus the calls that differ.
 """
 
 from collections import Counter
@@ -46,12 +47,11 @@ LIMIT = (
     "This decides the same events again. After other decisions, tools and planners would have sent other events, and "
     "these are not in the log."
 )
-"""The limit of a what-if."""
 _BEFORE = "=before:"
 
 
 class Position(NamedTuple):
-    """A record of an input topic."""
+    """The location of a record in an input topic."""
 
     topic: str
     partition: int
@@ -62,7 +62,7 @@ class Position(NamedTuple):
 
 
 class Move(NamedTuple):
-    """`what` is decided directly before `before`."""
+    """Reorders the record at `what` so that it is decided immediately before the record at `before`."""
 
     what: Position
     before: Position
@@ -70,7 +70,10 @@ class Move(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A change: exactly one of these fields, except `call_id`, which limits it to one call."""
+    """A hypothetical change: override a setting, drop records (`without`), or reorder one (`move`).
+
+    Set exactly one field. `call_id` may be set in addition, to limit the change to one call.
+    """
 
     policy: Policy | None = None
     orphans: Orphans | None = None
@@ -81,8 +84,7 @@ class Change:
     call_id: str | None = None
 
     def checked(self) -> "Change":
-        """Return the change itself. Raises UsageError if it has no field, several, or a value that the protocol does
-        not allow."""
+        """Return self, or raise UsageError unless exactly one valid change is set."""
         given = (self.policy, self.orphans, self.max_epochs, self.retention_ms, self.without or None, self.move)
         if sum(value is not None for value in given) != 1:
             raise UsageError("a what-if makes exactly one change, so that every difference comes from it")
@@ -99,19 +101,19 @@ class Change:
 
     @property
     def positions(self) -> tuple[Position, ...]:
-        """The records in the change."""
+        """The records that the change refers to."""
         return (*self.without, *(self.move or ()))
 
     def of_parameters(self, parameters: Parameters) -> Parameters:
-        """The parameters with the change."""
+        """Apply the change to the processor's parameters."""
         if self.retention_ms is None:
             return parameters
         return parameters._replace(retention_ms=self.retention_ms)
 
     def of_call(self, event: ToolCall, offset: int, record: CallRecord | None) -> ToolCall:
-        """The ToolCall with the change. `record` is the record of its call, or None.
+        """Apply the change to a ToolCall. `record` is the call's current state, if it exists.
 
-        A call with the policy REPLAY needs a key. If it has none, it gets the key of its dispatch.
+        The REPLAY policy requires an idempotency key, so a call without one gets the default key of its dispatch.
         """
         if self.policy is not None:
             key = event.idempotency_key
@@ -126,7 +128,7 @@ class Change:
         return replace(event, max_epochs=self.max_epochs)
 
     def words(self) -> str:
-        """The change in words."""
+        """Describe the change for users."""
         which = "every call" if self.call_id is None else "the call"
         if self.policy is not None:
             return f"the policy of {which} is {self.policy}"
@@ -142,9 +144,9 @@ class Change:
 
 
 def parse_position(text: str, archive: Archive) -> Position:
-    """Read `TOPIC:PARTITION:OFFSET`, with or without the prefix of the topic.
+    """Parse `TOPIC:PARTITION:OFFSET`. The topic's prefix is optional.
 
-    Raises UsageError for other texts, and for a topic or partition that is no input of the archive.
+    Raises UsageError if the text is malformed, or does not name an input partition of the log.
     """
     topic, *numbers = text.split(":")
     if len(numbers) != 2 or not all(number.isascii() and number.isdecimal() for number in numbers):
@@ -162,7 +164,7 @@ def parse_position(text: str, archive: Archive) -> Position:
 
 
 def parse_move(text: str, archive: Archive) -> Move:
-    """Read `POSITION=before:POSITION`. Raises UsageError for other texts."""
+    """Parse `POSITION=before:POSITION`. Raises UsageError if it is invalid."""
     what, there, before = text.partition(_BEFORE)
     if not there:
         raise UsageError(f"{text!r} is no move: write it as results:0:17=before:timeouts:0:3")
@@ -173,12 +175,12 @@ def parse_move(text: str, archive: Archive) -> Move:
 
 
 TOLD_OF_A_CALL = 20
-"""At most this many different decisions of a call are kept. All are counted."""
+"""Further differences are counted but not stored."""
 _FIELDS = tuple(field.name for field in fields(Decision))
 
 
 class Judgement(NamedTuple):
-    """A decision without its counters and bodies."""
+    """The fields of a decision that are compared. Sequence numbers and payloads are excluded."""
 
     verdict: Verdict
     reason: Reason
@@ -194,7 +196,7 @@ class Judgement(NamedTuple):
 
 
 class LoggedEnd(NamedTuple):
-    """The state of a call after its last decision in the log."""
+    """The final state of a call, in either replay."""
 
     status: Status
     live_epoch: int
@@ -205,7 +207,7 @@ class LoggedEnd(NamedTuple):
 
 
 class Differing(NamedTuple):
-    """A decision that differs. None means that there would be no decision."""
+    """An event that is decided differently. `said` is its outcome or cause. `computed` is None if it was dropped."""
 
     seq: int
     """The seq of the decision in the log."""
@@ -225,9 +227,8 @@ class CallDifference:
     call_id: str
     first_seq: int
     count: int = 0
-    """The number of different decisions."""
     differing: list[Differing] = field(default_factory=list)
-    """The first TOLD_OF_A_CALL of them."""
+    """The first MAX_DIFFERENCES_PER_CALL of its `count` differences."""
     logged_end: LoggedEnd | None = None
     computed_end: LoggedEnd | None = None
     """None if the call has no record."""
@@ -245,21 +246,21 @@ compensations`."""
 
 @dataclass
 class WhatIf:
-    """The result of a change."""
+    """The differences that a change would make."""
 
     prefix: str
     change: Change
     partitions: tuple[int, ...]
     lacks: list[str] = field(default_factory=list)
-    """The missing parts of the log, in a few words each."""
+    """Descriptions of any data missing from the log."""
     decisions: int = 0
-    """The number of decisions that were folded again."""
+    """The number of decisions replayed."""
     calls: int = 0
-    """The number of calls in them. Each incarnation counts, and so does a call that was cancelled before it opened."""
+    """The number of calls replayed, including reuses of a call_id and calls cancelled before they opened."""
     not_folded: int = 0
-    """The number of calls that cannot be folded."""
+    """The number of calls that could not be replayed."""
     differing: list[CallDifference] = field(default_factory=list)
-    """In the order of their first different decisions."""
+    """Ordered by first difference."""
     logged: Totals = field(default_factory=Counter)
     computed: Totals = field(default_factory=Counter)
 
@@ -312,10 +313,10 @@ def _call_json(call: CallDifference) -> dict[str, Any]:
 
 
 def what_if(archive: Archive, change: Change) -> WhatIf:
-    """Fold the log again with one change, in the partitions that it concerns, or in all.
+    """Replay the partitions that `change` affects, and return the differences.
 
-    Raises UsageError for a wrong change, or one that names a record without a decision; LogError if the fold does not
-    repeat the log; ClusterError if the cluster does not answer.
+    Raises UsageError if the change is invalid or refers to an undecided record, LogError if the baseline replay does
+    not reproduce the log, and ClusterError if the cluster is unreachable.
     """
     change.checked()
     concerned = {position.partition for position in change.positions}
@@ -330,7 +331,7 @@ def what_if(archive: Archive, change: Change) -> WhatIf:
 
 
 class _LoggedTransaction(NamedTuple):
-    """Decisions without the fields for information. `checkpoint` is None if the transaction is not complete."""
+    """The decisions of one transaction. `checkpoint` is None if it is incomplete."""
 
     decisions: list[Decision]
     checkpoint: Checkpoint | None
@@ -341,6 +342,7 @@ def _transactions(archive: Archive, number: int) -> Iterator[_LoggedTransaction]
     for read in read_decisions(archive, number):
         decision = read.decision
         checkpoint = read.decision.checkpoint
+        # Clear the fields that a replay does not set, so that decisions can be compared with ==.
         decision.decided_at_ms = 0
         decision.checkpoint = None
         decisions.append(decision)
@@ -352,13 +354,12 @@ def _transactions(archive: Archive, number: int) -> Iterator[_LoggedTransaction]
 
 
 def _begun_after(checkpoint: Checkpoint) -> Partition:
-    """A partition with the state in a checkpoint, and without calls."""
     parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
     return Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
 
 
 class _PartitionComparison:
-    """Folds one partition twice and compares the results."""
+    """Runs the baseline and modified replays of one partition in lockstep."""
 
     def __init__(self, archive: Archive, number: int, change: Change, found: WhatIf) -> None:
         self._number = number
@@ -371,14 +372,13 @@ class _PartitionComparison:
         self._differing: dict[str, CallDifference] = {}
         self._not_folded: set[str] = set()
         self._lost: set[str] = set()
-        """Calls of the current transaction with a missing input. They leave the table at its end."""
+        """Removed from both replays at the end of the current transaction."""
         self._began_late = False
-        """Whether the first decisions are missing."""
         self._unseen = {position for position in change.positions if position.partition == number}
         self._waiting: tuple[Decision, FoldInput] | None = None
-        """An event that was moved to a later place, until that place comes."""
+        """An event that was moved later, held until the replay reaches its new position."""
         self._early: Decision | None = None
-        """The decision about an event that was moved to an earlier place, until the log comes to the event."""
+        """The decision on an event that was moved earlier, held until the replay reaches its original position."""
 
     def run(self) -> None:
         transactions = _transactions(self._archive, self._number)
@@ -389,7 +389,7 @@ class _PartitionComparison:
         self._walk = Walk(self._number, self._facts, inputs, event_decoders(self._archive.lookup))
         begins_after = self._archive.partitions[self._number].begins_after
         if begins_after is None and first is not None and first.decisions[0].seq > 1:
-            # Not all of its inputs and parameters are known.
+            # The log is truncated. Skip the first transaction, whose inputs and parameters are only partly known.
             begins_after = first.checkpoint
             first = next(transactions, None)
         if begins_after is not None:
@@ -416,7 +416,8 @@ class _PartitionComparison:
             return
         in_force = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         changed = self._change.of_parameters(in_force)
-        if self._logged.seq == 0:  # the first transaction states its own parameters
+        # A checkpoint's parameters apply from the next transaction on, except in the very first one.
+        if self._logged.seq == 0:
             self._logged.parameters = in_force
             self._computed.parameters = changed
         for decision in transaction.decisions:
@@ -429,15 +430,15 @@ class _PartitionComparison:
                 partition.calls.pop(call_id, None)
         self._lost = set()
 
-    # ---- a decision -------------------------------------------------------------------------------------------------
-
     def _answer(self, decision: Decision) -> FoldInput | None:
-        """The input of the decision. None if it was deleted or erased, or its schema is unknown now."""
+        """Return the decision's input, or None if it was deleted or erased, or its schema is no longer available."""
         if decision.reason is Reason.REPAIRED:
-            return None  # about deleted records, without an event
+            # A repair skips deleted records and has no event.
+            return None
         place, answered, _ = self._walk.answer(decision)
         if place is InputSearch.NOWHERE:
-            self._walk.inputs.extend()  # written while the log was read
+            # The input may have been written after the end offsets were fetched.
+            self._walk.inputs.extend()
             place, answered, _ = self._walk.answer(decision)
         if answered is None and place is not InputSearch.DELETED:
             raise self._contradiction(decision, "it answers a record that does not exist")
@@ -473,7 +474,7 @@ class _PartitionComparison:
             self._compare(decision, self._decide(answered, decision))
 
     def _admit(self, decision: Decision, answered: FoldInput | None) -> bool:
-        """Return whether this event is decided again. A call that cannot be decided again is noted as left out."""
+        """Return whether to replay this event. Calls that cannot be replayed are recorded as skipped."""
         call_id = decision.call_id
         change = self._change
         if is_about_ledger(decision) or change.call_id not in (None, call_id):
@@ -492,7 +493,7 @@ class _PartitionComparison:
         return False
 
     def _fold_logged(self, decision: Decision, answered: FoldInput) -> None:
-        """Fold the event without the change. The result must equal the logged decision."""
+        """Replay the event unchanged. Raises LogError if the result differs from the logged decision."""
         self._logged.seq = decision.seq - 1
         again = answered.fold_again(self._logged, decision)
         if again != decision:
@@ -507,7 +508,7 @@ class _PartitionComparison:
         _count(self._found.logged, decision)
 
     def _decide(self, answered: FoldInput, logged: Decision | None) -> Decision:
-        """Fold the event with the change. `logged` is the decision in the log, if it has come."""
+        """Replay the event with the change. `logged` is None for an event moved ahead of its logged decision."""
         event = answered.event
         record = answered.record
         event_id = "" if event is None else event.event_id
@@ -521,7 +522,7 @@ class _PartitionComparison:
         return decision
 
     def _move_here(self, what: Position) -> None:
-        """Decide the moved event now. It has waited, or it is fetched early."""
+        """Decide the moved event at its new position, reading ahead if it has not been seen yet."""
         if self._waiting is not None:
             decision, answered = self._waiting
             self._waiting = None
@@ -549,7 +550,6 @@ class _PartitionComparison:
             call.computed_end = _end(self._computed.calls.get(logged.call_id))
 
     def _contradiction(self, decision: Decision, why: str) -> LogError:
-        """The error if the fold does not repeat the log."""
         at = decision.input
         return LogError(
             f"{self._facts.decisions_topic}[{self._number}] seq {decision.seq} (input {at.topic}@{at.offset}, call "

@@ -1,4 +1,9 @@
-"""Explains each decision in a sentence. One table has a sentence for every verdict and reason."""
+"""User-facing text for audit output: escaping helpers, explanations of decisions, and advice for operators.
+
+`explain_decision` picks a template by verdict and reason, giving for example "Rejected: epoch 1 is over, and epoch 2 is
+live." The advice concerns *outstanding* effects: side effects of aborted calls that may still exist. `log_options` are
+the CLI options that select the log, and are appended to suggested commands.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from html import escape
@@ -11,18 +16,16 @@ from epochfence.stories import State, state_after
 from epochfence.stories.commands import Advice, tool_option
 from epochfence.stories.sentences import describe_orphan, function_name
 
-# ---- escaping ---------------------------------------------------------------------------------------------------
-
 
 def plain(text: str) -> str:
-    """The text with invisible characters escaped: controls, direction marks, line ends."""
+    """Escape control characters, bidirectional marks and line breaks."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
 
 
 def shortened(text: str, characters: int) -> str:
-    """At most this many characters, with `…` for a removed part."""
+    """Escape unprintable characters, then truncate with an ellipsis."""
     shown = plain(text)
     if len(shown) <= characters:
         return shown
@@ -30,16 +33,12 @@ def shortened(text: str, characters: int) -> str:
 
 
 def html(text: str) -> str:
-    """The text for a page or for an attribute in it."""
     return escape(plain(text), quote=True)
 
 
 def mermaid(text: str) -> str:
-    """The text for a Mermaid diagram. Characters that could be syntax become numbers."""
+    """Replace anything that could be Mermaid syntax with a numeric entity."""
     return "".join(c if c.isalnum() or c in " _.,()-?" else f"#{ord(c)};" for c in plain(text))
-
-
-# ---- sentences --------------------------------------------------------------------------------------------------
 
 
 _BROKEN_KEY = "it is the second OK for one key: an operator has answered too, or the undo ran twice."
@@ -102,7 +101,7 @@ SENTENCES: dict[tuple[Verdict, Reason], str] = {
     (Verdict.REJECT, Reason.UNDECODABLE): "Rejected: the record is not an event of this topic.",
     (Verdict.REJECT, Reason.OVERSIZED): "Rejected: its arguments or payload are larger than max_body_bytes.",
 }
-"""Every pair that the fold and admission can give. Braces stand for fields of the decision."""
+"""A template for each (verdict, reason) that the processor gives an event."""
 
 
 _QUESTIONS = {
@@ -116,7 +115,7 @@ _KEPT = {
 
 
 def sentence(decision: Decision) -> str:
-    """The decision and its reason in a sentence, without any text of a sender."""
+    """Explain a decision in plain English. The result contains no client-supplied text."""
     template = SENTENCES.get(
         (decision.verdict, decision.reason), "{verdict} {reason}: a newer version of epochfence explains it."
     )
@@ -150,7 +149,7 @@ def sentence(decision: Decision) -> str:
 
 
 def released(dispatch: Dispatch) -> str:
-    """The dispatch of a decision. The tool's name and the key come from the planner."""
+    """Describe a dispatch. The result contains unescaped client-supplied text, such as the tool name and key."""
     arguments = "no arguments" if dispatch.arguments is None else f"{len(dispatch.arguments)} B of arguments"
     runner = ""
     if dispatch.runner is not None:
@@ -162,16 +161,16 @@ def released(dispatch: Dispatch) -> str:
 
 
 _NAMED = 5
-"""A sentence names at most this many tools."""
 _NAME_CHARACTERS = 40
 
 
 def standing_effects(by_tool: Mapping[str | None, int]) -> str:
-    """The number of calls whose effect may still exist, and their tools. There must be at least one."""
+    """Summarize how many calls of each tool have an outstanding effect. `count_by_tool` must not be empty."""
     count = sum(by_tool.values())
     many = f"{count:,} call{' has' if count == 1 else 's have'} an effect that may still stand"
     tools = sorted(by_tool.items(), key=lambda pair: (-pair[1], pair[0] or ""))
     if len(tools) == 1:
+        # Insert the tool before "has" or "have".
         return many.replace(" ha", f" of {_name(tools[0][0], 'an unknown tool')} ha", 1)
     named = [f"{number:,} of {_name(tool, 'an unknown tool')}" for tool, number in tools[:_NAMED]]
     others = sum(number for _, number in tools[_NAMED:])
@@ -181,7 +180,7 @@ def standing_effects(by_tool: Mapping[str | None, int]) -> str:
 def advice(
     by_tool: Mapping[str | None, int], without_undo: Collection[str] = (), log_options: str = ""
 ) -> list[Advice]:
-    """The commands for the calls of the tools with most calls. `without_undo`: tools that no compensator can undo."""
+    """Suggest a command for each of the tools with the most affected calls."""
     steps = []
     for tool in sorted(filter(None, by_tool), key=lambda tool: (-by_tool[tool], tool))[:_NAMED]:
         chosen = tool_option(tool)
@@ -204,8 +203,7 @@ def alarm(
     without_undo: Collection[str] = (),
     log_options: str = "",
 ) -> str:
-    """The calls and the advice in one line. `flagged` counts the calls of each tool that cannot be compensated
-    again."""
+    """Combine the summary and advice in one line. `flagged` counts, per tool, the calls that need a manual undo."""
     others = {tool: count for tool, count in by_tool.items() if count > flagged.get(tool, 0)}
     steps = advice(others, without_undo, log_options)
     words = [standing_effects(by_tool), *(f"{step.when}: `{step.command}`" for step in steps)]
@@ -213,7 +211,6 @@ def alarm(
 
 
 def only_flagged(count: int) -> str:
-    """How an operator can undo the effects of calls that cannot be compensated again."""
     those = "One of them was" if count == 1 else f"{count:,} of them were"
     return (
         f"{those} decided under rules 1, so no command can compensate them again: find the idempotency key in the "
@@ -222,7 +219,7 @@ def only_flagged(count: int) -> str:
 
 
 def was_not_final(tool: str | None, calls: int, sources: Sequence[str]) -> str:
-    """A warning about successes after a final OK. The log cannot show whether only the message was late."""
+    """Warn about successes after a compensation declared final. Possibly only the message was late, not the effect."""
     of_tool = _name(tool, "an unknown tool")
     named = ", ".join(shortened(source, _NAME_CHARACTERS) for source in sources[:_NAMED])
     more = ""

@@ -1,4 +1,8 @@
-"""Draws a timeline as a Mermaid sequence diagram: https://mermaid.js.org/syntax/sequenceDiagram.html."""
+"""Renders a call's timeline as a Mermaid sequence diagram (https://mermaid.js.org/syntax/sequenceDiagram.html).
+
+Each `Moment` (an event and its decision) becomes an arrow from its sender (`Speaker`) to the processor, and a note with
+the verdict. If the decision dispatches a tool or a compensation, a second arrow goes to the client that runs it.
+"""
 
 from collections.abc import Iterator
 
@@ -13,7 +17,7 @@ _RECEIVERS = {Action.CALL: Speaker.GATEWAY, Action.COMPENSATE: Speaker.COMPENSAT
 
 
 def mermaid_diagram(timeline: Timeline) -> str:
-    """The text of the diagram. Senders' texts are escaped. It contains no arguments and no payloads."""
+    """Return the diagram's source. Client-supplied text is escaped, and arguments and payloads are omitted."""
     return "\n".join(_lines(timeline)) + "\n"
 
 
@@ -30,14 +34,13 @@ def _lines(timeline: Timeline) -> Iterator[str]:
 
 
 def lanes(timeline: Timeline) -> list[Speaker]:
-    """All participants that sent or received something, in a fixed order."""
+    """Return the roles that sent or received a message, in a fixed order."""
     there = {moment.speaker for moment in timeline.moments}
     there |= {receiver(moment) for moment in timeline.moments if moment.decision.dispatch is not None}
     return [speaker for speaker in Speaker if speaker in there]
 
 
 def receiver(moment: Moment) -> Speaker:
-    """The receiver of the dispatch in the decision."""
     assert moment.decision.dispatch is not None
     return _RECEIVERS.get(moment.decision.dispatch.action, Speaker.UNKNOWN)
 

@@ -1,7 +1,7 @@
-"""Makes HTML pages from the templates in this folder. Each page is one file, loads nothing, and can be printed.
+"""Renders self-contained, printable HTML pages from Jinja templates, for audit commands and the console.
 
-All text is escaped. The page's content security policy also allows only its own style and script, so a sender's text
-could not run even without that.
+All text is escaped. As a second defence against client-supplied text, the Content Security Policy allows only the
+page's own inline style and script.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ _BODY_CHARACTERS = 20_000
 def make_page(
     name: str, filters: Mapping[str, Callable[..., Any]] | None = None, *, served: bool = False, **values: Any
 ) -> str:
-    """The page of the templates `name`.html, .css and .js, in UTF-8. `filters` are additional ones for this page.
+    """Render `name`.html with `name`.css and `name`.js inlined. `filters` are additional Jinja filters.
 
-    `served`: the page is one of the console. It has the search box, and links to other pages.
+    `served` marks a console page, which gets the search box and links to other pages.
     """
     from markupsafe import Markup
 
@@ -42,12 +42,13 @@ def make_page(
     policy = f"default-src 'none'; style-src '{_hash(style)}'; script-src '{_hash(script)}'; base-uri 'none'; "
     policy += "form-action 'self'; connect-src 'self'" if served else "form-action 'none'"
     own = {"policy": Markup(policy), "style": Markup(style), "script": Markup(script), "served": served}
+    # `asked` holds the query parameters that prefill the search form.
     return environment.get_template(f"{name}.html").render({"asked": {}} | values | own)
 
 
 @cache
 def _source(file: str) -> str:
-    """The text of a file among the templates. A page may have no style or script of its own."""
+    """Return a CSS or JavaScript file from the templates, or an empty string if it does not exist."""
     from jinja2 import TemplateNotFound
 
     environment = _environment()
@@ -60,7 +61,7 @@ def _source(file: str) -> str:
 
 @cache
 def _environment() -> Environment:
-    """Imported here, because most subcommands make no page."""
+    """Jinja is imported lazily, because most subcommands render no HTML."""
     from jinja2 import Environment, PackageLoader, StrictUndefined
 
     environment = Environment(
@@ -91,7 +92,7 @@ def _environment() -> Environment:
 
 
 def _age(ms: int) -> str:
-    """A waiting time. It has no seconds, so that a live page does not change all the time."""
+    """Format an age without seconds, so that a live page does not change on every refresh."""
     if ms < 60_000:
         return "< 1 min"
     if ms < 120_000:
@@ -100,7 +101,7 @@ def _age(ms: int) -> str:
 
 
 def _lines(value: Any) -> list[str]:
-    """A body in lines. A short one has one line, and a long one is cut."""
+    """Format arguments or a result as lines: short values on one line, longer ones indented, huge ones truncated."""
     text = bodies.as_text(value)
     if _ONE_LINE_CHARACTERS < len(text) <= _BODY_CHARACTERS:
         with suppress(RecursionError):

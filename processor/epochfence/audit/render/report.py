@@ -1,4 +1,4 @@
-"""Makes an incident report as one page, with links from its calls to their timelines."""
+"""Writes an incident report as an HTML page, plus a linked timeline page for each call that it lists."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -18,14 +18,12 @@ from epochfence.errors import UsageError
 from epochfence.wire.routing import partition_of
 
 SHOWN = 50
-"""The page shows this many calls of each list, and links to their timelines."""
 
 Links = Mapping[str, str]
-"""call_id -> address of its timeline, escaped for an attribute."""
+"""call_id -> the percent-encoded URL of its timeline."""
 
 
 def report_page(report: Report, links: Links, log_options: str = "", warnings: Sequence[str] = ()) -> str:
-    """The page in UTF-8. `log_options` go into its commands."""
     buckets = list(report.over_time)
     return make_page(
         "report",
@@ -38,9 +36,6 @@ def report_page(report: Report, links: Links, log_options: str = "", warnings: S
         verdicts=VERDICTS,
         by_verdict=[(bucket.start_ms, by_verdict(bucket.counts)) for bucket in buckets],
     )
-
-
-# ---- files ------------------------------------------------------------------------------------------------------
 
 
 _NAME_CHARACTERS = 40
@@ -56,12 +51,13 @@ def write_pages(
     bodies: bool = True,
     warnings: Sequence[str] = (),
 ) -> int:
-    """Write the report to `file`, and the timelines into a directory, by default beside it.
+    """Write the report to `file` and its timelines to a directory, and return the number of timelines.
 
-    Returns the number of timelines. A timeline has the range of the report. If the report is about calls from before,
-    it has everything before too. Raises UsageError if a file cannot be written, and the errors of `read_timeline`.
-    `log_options` go into the commands. Without `bodies`, the timelines have no arguments and no answers.
-    `warnings` stand at the top of the report.
+    `timelines` defaults to a directory next to `file`. Timelines cover the report's range, extended back to the start
+    of the log if any call opened earlier. If `bodies` is False, they omit arguments and results. `log_options` are CLI
+    options to append to suggested commands. `warnings` appear at the top of the report.
+
+    Raises UsageError if a file cannot be written, and the errors of `read_timeline`.
     """
     directory = timelines or file.with_name(f"{file.stem}-timelines")
     links = dict[str, str]()
@@ -80,6 +76,7 @@ def write_pages(
 
 
 def _named(report: Report, partition_count: int) -> Mapping[int, set[str]]:
+    """Return the ids of the calls shown on the report page, by partition."""
     by_partition: dict[int, set[str]] = {}
     for call in report.named(SHOWN):
         by_partition.setdefault(call.partition, set()).add(call.call_id)
@@ -91,6 +88,6 @@ def _named(report: Report, partition_count: int) -> Mapping[int, set[str]]:
 
 
 def file_name(call_id: str) -> str:
-    """A file name for a call: the allowed characters of its id, and a digest of the whole id."""
+    """Build a safe file name from a slug of the call id and, for uniqueness, its hash."""
     plain = "".join(c if c.isascii() and (c.isalnum() or c in "-_") else "_" for c in call_id[:_NAME_CHARACTERS])
     return f"call-{plain}-{sha256(call_id.encode()).hexdigest()[:12]}.html"

@@ -1,4 +1,8 @@
-"""Computes the bars of charts. The template parts.html draws them."""
+"""Computes stacked bar charts over time for the report and the console. The template parts.html draws them as SVG.
+
+Each bar is a time bucket, one unit wide, with a segment per series (a verdict, rejection reason or call state). Empty
+charts are omitted, which is why the builders return iterators.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -11,12 +15,12 @@ from epochfence.stories import State
 
 VERDICTS = (Verdict.OPEN, Verdict.COMMIT, Verdict.SETTLE, Verdict.FENCE, Verdict.ESCALATE, Verdict.REJECT)
 _REASONS = 6
-"""This many reasons of rejections have a colour of their own, the most frequent ones."""
+"""The most frequent rejection reasons get their own colour. The rest are combined."""
 _HEIGHT = 100
 _MOST_BARS = 300
-"""A call that began long before the others is left out of a chart."""
+"""Older buckets are dropped, so that one very old call does not stretch the chart."""
 _GAP = 0.15
-"""The gap between bars, as a part of a bar's width."""
+"""The gap between bars, as a fraction of a bar's width."""
 
 
 class _LegendEntry(NamedTuple):
@@ -34,12 +38,14 @@ class _Rectangle(NamedTuple):
 
 
 class _Bar(NamedTuple):
+    """A bar's tooltip (`told`) and segments."""
+
     told: str
     boxes: list[_Rectangle]
 
 
 class Chart(NamedTuple):
-    """A chart with one bar for each bucket. A bar has a part for each name."""
+    """`about` is the title, `highest` the y-axis maximum, `keys` the legend, and `ends_ms` the x-axis labels."""
 
     about: str
     highest: int
@@ -51,7 +57,6 @@ class Chart(NamedTuple):
 
 
 def charts(report: Report, buckets: Sequence[Bucket]) -> Iterator[Chart]:
-    """The charts that have something to show."""
     rejections = [str(reason) for (verdict, reason), _ in report.decided.most_common() if verdict is Verdict.REJECT]
     named = rejections[:_REASONS]
     for about, names, split in (
@@ -63,7 +68,7 @@ def charts(report: Report, buckets: Sequence[Bucket]) -> Iterator[Chart]:
 
 
 def outcome_charts(buckets: Mapping[int, Counter[State]], width_ms: int) -> Iterator[Chart]:
-    """The calls by state over time. A second chart leaves out the done calls, which would hide the others."""
+    """Chart calls by state. A second chart omits successful calls, which would dwarf the others."""
     if not buckets:
         return
     last_ms = max(buckets)
@@ -76,7 +81,6 @@ def outcome_charts(buckets: Mapping[int, Counter[State]], width_ms: int) -> Iter
 def outcome_chart(
     about: str, states: Sequence[State], buckets: Mapping[int, Counter[State]], starts_ms: Sequence[int]
 ) -> Iterator[Chart]:
-    """The chart of the calls in these states, with a bar for each of `starts_ms`, unless it is empty."""
     parts = {at_ms: [buckets.get(at_ms, Counter())[state] for state in states] for at_ms in starts_ms}
     return _chart(about, list(map(str, states)), [f"of-state {one.replace(' ', '-')}" for one in states], parts)
 
@@ -84,7 +88,7 @@ def outcome_chart(
 def _chart(
     about: str, names: Sequence[str], styles: Sequence[str], parts: Mapping[int, Sequence[int]]
 ) -> Iterator[Chart]:
-    """The chart, unless it is empty. `parts`: the first ms of each bar -> a count for each name."""
+    """`counts_by_start` maps each bar's start time to its counts, in the order of `names` and `styles`."""
     highest = max(map(sum, parts.values()), default=0)
     starts_ms = list(parts)
     if highest:
@@ -99,7 +103,6 @@ def _chart(
 
 
 def _boxes(number: int, part: Sequence[int], styles: Sequence[str], highest: int) -> Iterator[_Rectangle]:
-    """The boxes of a bar, from the bottom up."""
     top = float(_HEIGHT)
     for style, count in zip(styles, part, strict=True):
         if count:
@@ -113,7 +116,6 @@ def _counts_in_words(names: Sequence[str], part: Sequence[int]) -> str:
 
 
 def by_verdict(counts: Counts) -> list[int]:
-    """The number of decisions for each of VERDICTS."""
     return [sum(count for (verdict, _), count in counts.items() if verdict is one) for one in VERDICTS]
 
 

@@ -1,4 +1,8 @@
-"""The sections and rows of an incident report. The terminal and the page both show these."""
+"""Turns an incident `Report` into the headlines, figures and tables that the terminal and HTML output share.
+
+`Report.may_stand` lists the calls whose side effect may still exist. The *flagged* ones among them must be undone by
+hand, so no command is suggested for them. `log_options` are CLI options to append to suggested commands.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -19,14 +23,13 @@ _SLOW = (Column("epochs"), Column("open to commit"))
 
 
 class ReportSections(NamedTuple):
-    """The parts of a report that are more than one of its fields."""
-
     may_stand: str
-    """The calls whose effect may still exist. Empty if there are none."""
+    """The headline about calls whose effect may still exist. Empty if there are none."""
     advice: list[Advice]
     flagged: str
     """The advice for the calls that no command can undo. Empty if there are none."""
     not_final: list[str]
+    """A warning for each tool that succeeded after a compensation declared final."""
     range: str
     figures: list[Figure]
     counts: list[CountTable]
@@ -34,7 +37,6 @@ class ReportSections(NamedTuple):
 
 
 def report_sections(report: Report, most_rows: int, log_options: str = "") -> ReportSections:
-    """The sections of a report. Each list of calls has at most `most_rows`. `log_options` go into the commands."""
     flagged = len(report.flagged) + sum(story.is_only_flagged for story in report.escalated_before)
     return ReportSections(
         may_stand=_headline(report),
@@ -59,7 +61,6 @@ def _headline(report: Report) -> str:
 
 
 def report_advice(report: Report, log_options: str = "") -> list[Advice]:
-    """The commands for the calls whose effect may still exist."""
     flagged = {waiting.call for waiting in report.flagged}
     tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in flagged)
     tools.update(story.tool for story in report.escalated_before if not story.is_only_flagged)
@@ -67,7 +68,6 @@ def report_advice(report: Report, log_options: str = "") -> list[Advice]:
 
 
 def range_words(report: Report) -> str:
-    """The range of the report in two sentences, and its missing parts."""
     lacks = ""
     if report.lacks:
         lacks = f" In part: {'; '.join(report.lacks)}."
@@ -84,24 +84,19 @@ def range_words(report: Report) -> str:
 
 
 def asked_for(within: TimeRange) -> str:
-    """The requested range as an addition to a sentence. Empty for all time."""
     if within == TimeRange():
         return ""
     return f" (asked for: {from_to(within)})"
 
 
 def from_to(within: TimeRange) -> str:
-    """A range as `SINCE to UNTIL`."""
     since = "the beginning" if within.since_ms is None else when(within.since_ms)
     until = "the end" if within.until_ms is None else when(within.until_ms)
     return f"{since} to {until}"
 
 
-# ---- numbers ----------------------------------------------------------------------------------------------------
-
-
 def _figures(report: Report) -> Iterator[Figure]:
-    """The counts in the protocol's words, the most urgent first."""
+    """Yield the key metrics, most urgent first."""
     yield _alarm("unsettled calls", len(report.unsettled), "a possible late effect is not undone yet")
     yield _alarm("escalated calls", len(report.escalated), "no epoch is left: a person must act")
     reported = len(report.reported) + len(report.flagged)
@@ -146,11 +141,7 @@ def _counts(report: Report) -> Iterator[CountTable]:
     yield CountTable("How the calls stand at the end", "status at the end", statuses)
 
 
-# ---- lists of calls ---------------------------------------------------------------------------------------------
-
-
 def _lists(report: Report, most_rows: int) -> Iterator[CallList]:
-    """The lists of single calls, each with at most `most_rows` rows."""
 
     def listed(
         title: str, about: str, calls: Sequence[Listed], columns: Sequence[Column], cells: Callable[[Listed], list[str]]

@@ -1,8 +1,7 @@
-"""The parts of a result, without any layout.
+"""Layout-independent tables, figures and fields for audit output.
 
-A result gives its parts once: `report_sections`, `timeline_sections` and `story_fields`. The modules
-`cli/_print_*.py` print them, and the templates in this folder make a page of them. Texts may be a sender's, so each
-renderer escapes them. JSON has the values in place of these texts: see `to_json` of each result.
+The terminal printers (`cli/_print_*.py`) and the HTML templates both render these types, so they show the same content.
+Strings may come from clients, so every renderer must escape them. JSON output uses each result's `to_json` instead.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,7 +16,7 @@ from epochfence.stories.sentences import labels_of
 
 
 class CellKind(StrEnum):
-    """The kind of a column's content. The values are classes of the page's style."""
+    """A column's content type. The values are CSS classes."""
 
     TEXT = ""
     NUMBER = "number"
@@ -25,7 +24,7 @@ class CellKind(StrEnum):
 
 
 class Column(NamedTuple):
-    """A column of a list of calls. A terminal has no room for one that `is_wide`."""
+    """A column of a `CallList`. Terminal output omits columns with `is_wide`."""
 
     name: str
     kind: CellKind = CellKind.NUMBER
@@ -33,14 +32,12 @@ class Column(NamedTuple):
 
 
 class CallRow(NamedTuple):
-    """A call, and a text for each column."""
-
     call: CallName
     cells: Sequence[str]
 
 
 class CallList(NamedTuple):
-    """The first rows of a list of `total` calls. If it `is_rare`, a page leaves it out when it is empty."""
+    """A table with the first rows of `total` calls, captioned by `about`. With `is_rare`, HTML omits it if empty."""
 
     title: str
     about: str
@@ -51,7 +48,7 @@ class CallList(NamedTuple):
 
 
 class Figure(NamedTuple):
-    """A number of a report. `tile` is its name at the top of a page, or None if it has no place there."""
+    """A key metric of a report. `tile` labels its tile at the top of the HTML page; None means no tile."""
 
     name: str
     number: int
@@ -61,7 +58,7 @@ class Figure(NamedTuple):
 
 
 class CountTable(NamedTuple):
-    """Counts by one property. `name` is the head of the first column."""
+    """A table of (label, count) rows. `name` is the header of the label column, and `about` the caption."""
 
     title: str
     name: str
@@ -70,10 +67,7 @@ class CountTable(NamedTuple):
 
 
 class FieldKind(StrEnum):
-    """The kind of content in a field of a story.
-
-    CALL and CONVERSATION are also the names of the console's pages for them.
-    """
+    """The content type of a `SummaryField`. CALL and CONVERSATION also name the console pages that they link to."""
 
     TEXT = "text"
     BODY = "body"
@@ -82,7 +76,7 @@ class FieldKind(StrEnum):
 
 
 class StoryField(NamedTuple):
-    """A fact beside the sentence of a story. The value of a BODY is a JSON value, and any other is a text."""
+    """A labelled detail of a call's summary. `value` is JSON data for a BODY, and otherwise a string."""
 
     name: str
     value: Any
@@ -90,7 +84,7 @@ class StoryField(NamedTuple):
 
 
 def story_fields(story: Story, *, whole: bool = False, conversation: bool = True) -> Iterator[StoryField]:
-    """The facts that the story has, apart from its call_id. `whole`: the story is the subject of its text or page."""
+    """Yield the non-empty details of a call's summary. `whole` adds those shown only in a single-call view."""
     if whole and story.tool:
         yield StoryField("tool", story.tool)
     if conversation and story.conversation:

@@ -1,5 +1,9 @@
-"""Draws a timeline as one page. Lanes are participants, bands are epochs. A rejected answer is a red arrow with a
-cross."""
+"""Renders a call's timeline as an HTML page with an SVG sequence diagram.
+
+This module computes the geometry, and timeline.html draws it. Each participant (`Speaker`) has a vertical lane, each
+`Moment` (an event and its decision) a row, and each epoch a background band. Rejected events are red arrows that end in
+a cross.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -15,7 +19,7 @@ from epochfence.wire.jsonl import to_json
 
 
 def page(timeline: Timeline, *, served: bool = False) -> str:
-    """The page in UTF-8. It shows the arguments and the answer. `served`: as a page of the console."""
+    """Render the timeline as HTML, including the call's arguments and result. `served` adds console navigation."""
     places = _places(timeline)
     rows = list(_rows(timeline, places))
     return make_page(
@@ -37,7 +41,7 @@ _BODIES = ("arguments", "payload", "evidence")
 
 
 def _flat(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
-    """(name, text) of every field. A body is shown by its length."""
+    """Yield (dotted name, text) for every field, recursively. Bodies are shown only by their length."""
     values = to_json(value)
     for name, shown in values.items():
         raw = getattr(value, name)
@@ -45,7 +49,8 @@ def _flat(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
             yield prefix + name, "none" if raw is None else f"{len(raw)} bytes"
         elif name == "checkpoint":
             yield prefix + name, "none" if raw is None else f"at seq {raw.seq}"
-        elif isinstance(raw, dict):  # the names of labels are the sender's
+        # Labels: a plain dict with client-chosen keys, not a nested record.
+        elif isinstance(raw, dict):
             yield from ((f"{prefix}{name}.{label}", text) for label, text in raw.items())
         elif isinstance(shown, dict):
             yield from _flat(f"{prefix}{name}.", raw)
@@ -53,7 +58,7 @@ def _flat(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
             yield prefix + name, shown if isinstance(shown, str) else json.dumps(shown)
 
 
-# ---- the picture ------------------------------------------------------------------------------------------------
+# ---- diagram layout, in pixels ---------------------------------------------------------------------------------------
 
 
 _LEFT = 150
@@ -76,7 +81,7 @@ class _Lane(NamedTuple):
     name: str
     x: int
     sources: str
-    """The names that the participants gave themselves."""
+    """The self-reported names of the clients in this role."""
 
 
 class _Arrow(NamedTuple):
@@ -87,7 +92,7 @@ class _Arrow(NamedTuple):
     tip: int
     y: int
     head: str
-    """The path of its tip."""
+    """The SVG path of the arrowhead."""
     text: str
     text_x: int
     anchor: str
@@ -105,6 +110,8 @@ class _DecisionBox(NamedTuple):
 
 
 class _DrawnRow(NamedTuple):
+    """One row: its texts (`words`), event arrow, decision box and dispatch arrow (`released`)."""
+
     words: MomentRow
     top: int
     height: int
@@ -121,7 +128,6 @@ class _Band(NamedTuple):
 
 
 def _rows(timeline: Timeline, places: dict[str, int]) -> Iterator[_DrawnRow]:
-    """The shapes of each moment: the event's arrow, the decision's box, and the arrow of its dispatch."""
     top = _HEAD
     middle = places["processor"]
     for words in moment_rows(timeline):
@@ -144,7 +150,7 @@ def _rows(timeline: Timeline, places: dict[str, int]) -> Iterator[_DrawnRow]:
 
 
 def _arrow(style: str, start: int, end: int, y: int, text: str, *, crossed: bool) -> _Arrow:
-    """An arrow. A rejected one ends with a cross before the lane, which is visible without colours too."""
+    """A `crossed` arrow ends in a cross short of the lane, so that rejections are recognizable without colour."""
     ahead, anchor = (1, "start") if end > start else (-1, "end")
     if crossed:
         tip = end - ahead * 8
@@ -161,7 +167,7 @@ def _sources(timeline: Timeline, lane: str) -> str:
 
 
 def _places(timeline: Timeline) -> dict[str, int]:
-    """The x of every lane. Planners are left of the processor, gateways and compensators right of it."""
+    """Return each lane's x coordinate: requesters left of the processor, gateways and compensators right of it."""
     there = lanes(timeline)
     asking = [s for s in there if s in (Speaker.PLANNER, Speaker.WATCHDOG, Speaker.OPERATOR)]
     names: list[str] = [*asking, "processor", *(s for s in there if s not in asking)]
@@ -195,7 +201,7 @@ def _bands(rows: Sequence[_DrawnRow]) -> Iterator[_Band]:
 
 
 def _kind(moment: Moment, before: _Band | None) -> str:
-    """The style for the kind of the live epoch."""
+    """Return the CSS class for an epoch, depending on whether it runs the tool or a compensation."""
     decision = moment.decision
     if decision.dispatch is not None:
         if decision.dispatch.action is Action.CALL:

@@ -1,4 +1,4 @@
-"""The sections and rows of a timeline. The terminal, the page and the Mermaid diagram all show these."""
+"""Formats a call's timeline as rows of text, shared by the terminal, HTML and Mermaid renderers."""
 
 from typing import NamedTuple
 
@@ -11,21 +11,20 @@ from epochfence.protocol.vocabulary import Verdict
 
 
 class MomentRow(NamedTuple):
-    """An event and its decision in words. `moment` has the sender, its remark and the records."""
+    """The display text for a `Moment`: one event and the processor's decision on it."""
 
     moment: Moment
     passed_ms: int
-    """Since the first event."""
+    """Time elapsed since the timeline's first event."""
     event: str
-    """Its type and outcome, and its token if it has one."""
+    """The type, outcome and fence token, such as `RESULT SUCCESS under (1042, 1)`."""
     verdict: str
-    """The verdict of the decision, with its reason."""
+    """The verdict and reason, such as `REJECT STALE_EPOCH`."""
     sentence: str
     is_rejected: bool
 
 
 def moment_rows(timeline: Timeline) -> list[MomentRow]:
-    """A row for each moment, in order."""
     begun_ms = timeline.moments[0].decision.input.timestamp_ms
     return [_row(moment, begun_ms) for moment in timeline.moments]
 
@@ -43,7 +42,6 @@ def _row(moment: Moment, begun_ms: int) -> MomentRow:
 
 
 def shown_range(timeline: Timeline) -> str | None:
-    """The range of a timeline in a few words, or None if it has all times."""
     if timeline.within == ALL_TIME:
         return None
     return f"only what was decided from {from_to(timeline.within)}"
