@@ -1,8 +1,16 @@
-"""Planners, gateways, compensators and readers: see docs/clients/README.md.
+"""Low-level clients of the event log. See docs/clients/README.md.
 
-These are the names that users import.
+- `Planner` opens tool calls and waits for their outcomes.
+- `ToolGateway` runs tools for planners in other processes.
+- `Compensator` undoes aborted calls.
+- `Decisions` reads the processor's decisions, one per event.
 
-Each name is imported at its first use. FenceGuard, FencedOffError and SqlJournal need the extra `sql`.
+All of them use a connection from `connect`:
+
+    async with connect() as connection, Planner(connection) as planner:
+        outcome = await planner.call("reserve", "seat 12")
+
+Names are imported lazily. FenceGuard, FencedOffError and SqlJournal require the `sql` extra.
 """
 
 from typing import TYPE_CHECKING

@@ -1,17 +1,18 @@
-"""How an attempt of a tool has ended. Both runners of fenced calls and the gateway ask this; nothing here does I/O.
+"""Classify what one attempt of a tool proves about its side effect. No I/O.
 
-The first row that fits counts:
+Used by the runners of fenced calls and by the gateway. `no_effect`, `refused`, `lookup` (a search of the backend for
+the effect) and `settle` are options that the tool's author sets. The first matching row applies:
 
 | the tool | verdict |
 |---|---|
-| returned work that has not run | none yet: it is awaited, or becomes an error. See `returned_work` |
-| returned a value that `refused` does not cover | SUCCESS |
-| ended as the author has declared in `no_effect` or `refused` | NO_EFFECT, unless an earlier attempt is in doubt |
+| returned a coroutine or generator | none yet: it is awaited, or becomes an error. See `returned_work` |
+| returned a value that does not match `refused` | SUCCESS |
+| raised or returned a match of `no_effect` or `refused` | NO_EFFECT, unless an earlier attempt is in doubt |
 | raised, and `lookup` finds the effect | SUCCESS |
-| raised an undeclared refusal | REFUSED |
+| raised an undeclared refusal (a definite rejection by the backend) | REFUSED |
 | raised anything else | IN_DOUBT |
 
-The kind of an error only chooses between the last two rows, and shortens the wait for the lookup.
+Automatic error classification only chooses between the last two rows, and may shorten the lookup.
 """
 
 from enum import Enum, auto
@@ -34,19 +35,20 @@ class AttemptVerdict(Enum):
 
     @property
     def needs_lookup(self) -> bool:
-        """Whether the tool's lookup must be asked before any undo or escalation."""
+        """Whether the tool's lookup must run before any undo or escalation."""
         return self in (AttemptVerdict.REFUSED, AttemptVerdict.IN_DOUBT)
 
 
 def verdict_of(
     error: BaseException | None, *, is_declared: bool, follows_doubt: bool = False, trusts_own_status: bool = False
 ) -> AttemptVerdict:
-    """Apply the table. `error` is None if the tool has returned, or its lookup has found the answer."""
+    """Apply the module's table. `error` is None if the tool returned or its lookup found the result."""
     if error is None:
         return AttemptVerdict.SUCCESS
     if is_declared and not follows_doubt:
         return AttemptVerdict.NO_EFFECT
     classified = classify(error, trusts_own_status=trusts_own_status)
+    # A conflict on a retry may mean that the earlier attempt succeeded with the same idempotency key.
     may_be_own_key = follows_doubt and classified.is_conflict
     if classified.kind is ErrorKind.REFUSED and not may_be_own_key:
         return AttemptVerdict.REFUSED
@@ -54,11 +56,14 @@ def verdict_of(
 
 
 def may_show_later(error: BaseException, *, follows_doubt: bool) -> bool:
-    """Whether a lookup that finds nothing is polled for `settle`. After a refusal no request is on its way."""
+    """Whether an empty lookup should be repeated until the settle time has passed.
+
+    That is unnecessary after a refusal, because no request is still in flight.
+    """
     return follows_doubt or not classify(error).is_refusal or may_be_lagging_read(error)
 
 
 def may_be_lagging_read(error: BaseException) -> bool:
-    """Whether the error is a 404 that may mean that the backend's reads do not show the tool's write yet."""
+    """Whether the error is a 404 from a read, which may not reflect the tool's write yet."""
     response = classify(error).response
     return response is not None and response.status == HTTPStatus.NOT_FOUND and response.method not in _WRITES

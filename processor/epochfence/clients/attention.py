@@ -1,13 +1,14 @@
-"""Tells a program about the calls that need an operator: in its own log, and through its function `on_attention`.
+"""Send alerts for escalated calls to the application log and to the user's `on_attention` callback.
 
-Each call is told at least once, through a crash at any line:
+The compensator feeds every decision to `AlertNotifier`. The callback receives a `Story`, the summary of a call.
+Delivery is at least once, even across crashes:
 
-1. The decision after which a call needs an operator waits here, until the function has returned for it.
-2. Meanwhile the position where the next start begins to read stays at that decision.
-3. Nothing is told before all committed decisions were read, because a later one may have closed the call.
+1. The decision that escalates a call stays queued until the callback has returned.
+2. Until then, the saved read position stays at that decision, so a restart reads it again.
+3. Nothing is delivered before the reader has caught up, because a later decision may have closed the call.
 
-An *all-clear* says that such a call has ended. It takes the same three steps, and is only sent if the program asks for
-it with `with_all_clear`: a function of an earlier release would take it for an alert.
+An *all-clear* reports that an escalated call has closed, with the same guarantee. It is opt-in (`with_all_clear`),
+because a callback written for an earlier release would mistake it for an alert.
 """
 
 import asyncio
@@ -47,7 +48,7 @@ _RETRY_MAX_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class _WithAllClear:
-    """Two functions of the user as one: the first gets the alerts, and the second the all-clears."""
+    """A callback that routes alerts and all-clears to separate functions."""
 
     on_attention: AttentionFunction
     on_all_clear: AttentionFunction
@@ -57,10 +58,10 @@ class _WithAllClear:
 
 
 def with_all_clear(on_attention: AttentionFunction, on_all_clear: AttentionFunction) -> AttentionFunction:
-    """A value for the option `on_attention` that also tells when a call needs no operator any more.
+    """Build an `on_attention` callback that also reports when a call no longer needs an operator.
 
-    `on_all_clear` gets the `Story` of a call that has needed an operator, when the call is undone or kept. If it
-    raises, it is called again later. Raises UsageError if one of the two is no function.
+    `on_all_clear` receives the `Story` of an escalated call once it is undone or kept, and is retried if it raises.
+    Raises UsageError if either argument is not callable.
 
     Example:
 
@@ -82,10 +83,9 @@ def with_all_clear(on_attention: AttentionFunction, on_all_clear: AttentionFunct
 
 
 class Attention:
-    """Sends alerts for the escalated calls, of the tools for which `is_ours` is true.
+    """Tracks escalated calls of the tools that match `handles_tool`, and delivers their alerts.
 
-    `function` is the user's `on_attention`. `moved` is called when a call was told, because the position in `held` may
-    then move on.
+    `callback` is the user's `on_attention`. `on_delivered` signals that the saved read positions may advance.
     """
 
     def __init__(
@@ -105,32 +105,31 @@ class Attention:
         self._is_resumed = False
         self._has_caught_up = False
         self._troubled: dict[str, CallView] = {}
-        """The calls that have needed an operator, until they end."""
+        """Open calls that are or were escalated, by call_id."""
         self._alarmed: set[str] = set()
-        """The calls whose alert may have reached an operator, until their all-clear has."""
+        """Calls whose alert may have been delivered, and whose all-clear has not."""
         self._given_up: set[str] = set()
-        """The open calls whose giving up this start has read. No earlier start has raised an alert for them."""
+        """Open calls whose abort this process has read. No previous process can have sent their alerts."""
         self._unlogged: dict[str, str] = {}
-        """The tool of each call whose alert the program has not logged yet, by call_id."""
+        """call_id -> tool, for alerts not yet written to the application log."""
         self._untold: dict[str, CommittedDecision] = {}
-        """The decision that raises the alert of each call, or that ends the call."""
+        """call_id -> the escalating or closing decision that awaits delivery."""
         self._untried: set[str] = set()
-        """The calls in `_untold` for which the user's function has not been called yet."""
+        """Calls in `_pending` that have had no delivery attempt yet."""
         self._wake = asyncio.Event()
         self._tried = asyncio.Event()
         self._telling: asyncio.Task[None] | None = None
 
     def begin_at(self, positions: Mapping[int, int]) -> None:
-        """Note the positions that an earlier start has stored. That start may have raised alerts."""
+        """Detect a restart from the saved positions. The previous process may have sent alerts."""
         self._is_resumed = bool(positions)
 
     @property
     def needs_finished_calls(self) -> bool:
-        """Whether an earlier start may have left alerts whose calls have ended since, and need their all-clear."""
+        """Whether closed calls must be read too, to clear alerts sent before a restart."""
         return self._gives_all_clear and self._is_resumed
 
     def take(self, committed: CommittedDecision) -> None:
-        """Take the next decision of its partition."""
         decision = committed.decision
         call = self._troubled.get(decision.call_id)
         if call is None or not call.is_continued_by(decision):
@@ -139,10 +138,10 @@ class Attention:
             self._follow_change(call, committed)
 
     def _take_untroubled(self, committed: CommittedDecision) -> None:
-        """Begin to follow a call if it needs an operator now.
+        """Start tracking a call if this decision escalates it.
 
-        After a restart, a call that ends may have had its alert from the earlier start. So it is queued for an
-        all-clear, unless this start has read that it was given up.
+        After a restart, an untracked call that closes may have had an alert from the previous process. It is queued for
+        an all-clear, unless this process has read its history from the abort onward.
         """
         decision = committed.decision
         state = state_after(decision)
@@ -154,19 +153,17 @@ class Attention:
                 self._given_up.add(decision.call_id)
             elif decision.event is EventType.COMPENSATION and not state.is_open:
                 if decision.call_id not in self._given_up:
-                    self._queue(committed)  # its story will show whether it has needed an operator
+                    # `_deliver` checks whether the call was ever escalated.
+                    self._queue(committed)
                 self._given_up.discard(decision.call_id)
 
     def _follow_change(self, call: CallView, committed: CommittedDecision) -> None:
-        """Handle a change of a followed call.
-
-        If it needs an operator now, its alert is queued. Otherwise a waiting alert is dropped, and at the call's end
-        its all-clear is queued.
-        """
+        """Queue an alert on escalation. Otherwise drop any pending alert, and queue the all-clear on close."""
         call_id = call.call_id
         if call.state is State.NEEDS_A_PERSON:
             self._unlogged[call_id] = call.tool
             if self._is_resumed and not self._has_caught_up:
+                # The previous process may have delivered this alert already.
                 self._note_alarm(call_id)
             self._queue(committed)
             return
@@ -181,18 +178,16 @@ class Attention:
             self._queue(committed)
 
     def _note_alarm(self, call_id: str) -> None:
-        """Remember that an operator may have got an alert for this call, so that it gets an all-clear."""
         if self._gives_all_clear:
             self._alarmed.add(call_id)
 
     def _queue(self, committed: CommittedDecision) -> None:
-        """Keep a decision until the user's function has been told of its call. It replaces an older one of the call."""
         if self._function is not None:
             self._untold[committed.decision.call_id] = committed
             self._untried.add(committed.decision.call_id)
 
     def tell(self) -> None:
-        """Begin to tell the calls. Call this when `take` has got all committed decisions."""
+        """Log new alerts and start delivering them. Call this only once the reader has caught up."""
         self._has_caught_up = True
         for call_id, tool in self._unlogged.items():
             see = command("audit timeline", call_id, log_options(self._connection))
@@ -204,27 +199,24 @@ class Attention:
                 self._telling = asyncio.get_running_loop().create_task(self._tell_all())
 
     def held(self, positions: Mapping[int, int]) -> dict[int, int]:
-        """The positions, moved back to the first decision of each partition that is not told yet."""
+        """Return the positions, rewound to each partition's first undelivered decision."""
         earliest = dict(positions)
         for committed in self._untold.values():
             earliest[committed.partition] = min(committed.offset, earliest.get(committed.partition, committed.offset))
         return earliest
 
     async def finish(self) -> None:
-        """Wait until the function has been tried for each call."""
+        """Wait until every pending notification has had one delivery attempt."""
         while self._untried and self._telling is not None and not self._telling.done():
             self._tried.clear()
             await self._tried.wait()
 
     async def close(self) -> None:
-        """Stop. The next start tells the rest."""
+        """Stop delivering. Pending notifications are delivered after a restart."""
         await end_tasks([] if self._telling is None else [self._telling])
 
     async def _tell_all(self) -> None:
-        """Call the user's function for the queued calls, 16 at a time.
-
-        If only failed ones are left, pause between rounds.
-        """
+        """Deliver in concurrent batches, backing off when only retries remain."""
         delays_s = backoffs(_RETRY_FIRST_S, _RETRY_MAX_S)
         try:
             while self._untold:
@@ -241,11 +233,11 @@ class Attention:
             self._tried.set()
 
     def _is_next(self, committed: CommittedDecision) -> bool:
-        """Whether this decision may be told in the next round. Calls that were never tried come before second tries."""
+        """Whether the decision may join the next batch. First attempts take priority over retries."""
         return not self._untried or committed.decision.call_id in self._untried
 
     async def _tell_one(self, committed: CommittedDecision) -> bool:
-        """Try to tell one call, and return whether that worked. After an error it goes to the end of the queue."""
+        """Return whether delivery succeeded."""
         call_id = committed.decision.call_id
         try:
             is_told = await self._call_function(committed)
@@ -258,11 +250,12 @@ class Attention:
             if is_told:
                 self._moved()
             else:
-                self._untold[call_id] = committed  # behind the others
+                # Reinserting moves the retry to the end of the queue.
+                self._untold[call_id] = committed
         return is_told
 
     async def _call_function(self, committed: CommittedDecision) -> bool:
-        """Have the call's story sent as an alert or as an all-clear. Returns False if that must be retried."""
+        """Send the call's alert or all-clear, if it is still due. Return False if it must be retried."""
         call_id = committed.decision.call_id
         if self._untold.get(call_id) is not committed:
             return True  # a newer decision has come since the batch was chosen
@@ -270,6 +263,7 @@ class Attention:
         if call_id in self._troubled:
             self._note_alarm(call_id)
         else:
+            # The call has closed. It gets an all-clear only if it was escalated.
             story = await story_up_to(self._connection, committed)
             if story.state.is_open or not (call_id in self._alarmed or story.has_needed_a_person):
                 return True
@@ -286,18 +280,17 @@ class Attention:
 
 
 def _gives_up(decision: Decision) -> bool:
-    """Whether this decision releases the first undo of its call."""
     dispatch = decision.dispatch
     return dispatch is not None and dispatch.action is Action.COMPENSATE and dispatch.attempt == 1
 
 
 def log_options(connection: Connection) -> str:
-    """The options by which a command finds the connection's log. Empty if they are not known."""
+    """Return the CLI options that select this connection's log, or "" if they are unknown."""
     return str(getattr(connection, "log_options", ""))
 
 
 async def story_up_to(connection: Connection, committed: CommittedDecision) -> Story:
-    """The story of a call up to this decision. If earlier records cannot be read in time, it lacks their facts."""
+    """Summarize a call up to this decision. The summary is partial if earlier records cannot be read in time."""
     story = Story(committed.decision.call_id, log_options=log_options(connection))
     incarnation = committed.decision.incarnation
     with suppress(EpochfenceError, TimeoutError):

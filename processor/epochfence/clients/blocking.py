@@ -1,7 +1,7 @@
-"""The clients for programs without an event loop. The names are the same, and each method waits for its answer.
+"""Blocking wrappers around the async clients, with the same names, for programs without an event loop.
 
-The connection has an event loop in its own thread. All clients on the connection run there, and threads may share them.
-The function of a tool may be a coroutine function or a plain function. A plain function runs in another thread.
+The connection runs an event loop in a background thread. All its clients run there, and are safe to share between
+threads. Tools may be sync or async; synchronous ones run in worker threads.
 
 Example:
 
@@ -57,11 +57,11 @@ Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")
 
 _DEFAULT_THREADS = 32
-"""For `asyncio.to_thread` and host names in the users' coroutines. asyncio's own pool has at most as many."""
+"""Size of the executor for `asyncio.to_thread` and DNS lookups. Equal to asyncio's own maximum."""
 
 
 class BlockingConnection:
-    """A connection and its event loop in another thread. `connect` opens one."""
+    """A connection whose event loop runs in a background thread. Use `connect` to open one."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connection: Connection) -> None:
         self.connection = connection
@@ -69,10 +69,9 @@ class BlockingConnection:
         self._loop = loop
 
     def wait_for(self, work: Coroutine[Any, Any, Value]) -> Value:
-        """Run a coroutine in the connection's thread, and return or raise its result. A KeyboardInterrupt cancels it.
+        """Run a coroutine in the connection's thread and return its result. KeyboardInterrupt cancels it.
 
-        Raises MisplacedError in a forked process, and in a coroutine of the connection's thread: there it would wait
-        for ever.
+        Raises MisplacedError in a forked process or in the connection's own thread, where it would deadlock.
         """
         try:
             self.home.require_this_process()
@@ -83,7 +82,6 @@ class BlockingConnection:
         return wait_for_coroutine(work, self._loop, closed_error=ConnectionClosedError)
 
     def _require_another_thread(self) -> None:
-        """Raise MisplacedError in the connection's own event loop, where a blocking call would wait for ever."""
         if running_loop() is self._loop:
             raise MisplacedError(
                 "a blocking client was called in a coroutine that its own thread runs, and would wait for itself. "
@@ -115,9 +113,9 @@ def connect(settings: "Settings | str | None" = None) -> Iterator[BlockingConnec
 
 @contextmanager
 def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """An event loop that runs in its own thread until the end of the block. It also works while the program ends.
+    """Run an event loop in a background thread for the duration of the block, even at interpreter shutdown.
 
-    Raises MisplacedError if gevent or eventlet has patched the program.
+    Raises MisplacedError if gevent or eventlet has monkey-patched the program.
     """
     _require_real_threads()
     keep_spare_threads()
@@ -131,7 +129,7 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
         yield loop
     finally:
         if home.is_this_process:
-            # Other threads may still wait for tasks of this loop. Cancelling the tasks ends their wait.
+            # Cancelling the remaining tasks unblocks any threads that are waiting for them.
             asyncio.run_coroutine_threadsafe(_end_all(), loop).result()
             ends.set()
             loop.call_soon_threadsafe(loop.stop)
@@ -140,7 +138,7 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 
 def _require_real_threads() -> None:
-    """In a greenlet, the event loop would run in the program's own thread, and asyncio would refuse to work there."""
+    """Reject monkey-patched threading: the loop would share the caller's OS thread, which asyncio forbids."""
     for part in (threading.get_ident, queue.SimpleQueue, selectors.DefaultSelector):
         if (name := part.__module__.partition(".")[0]) in ("gevent", "eventlet"):
             raise MisplacedError(
@@ -150,24 +148,20 @@ def _require_real_threads() -> None:
 
 
 def _run_until(ends: threading.Event, loop: asyncio.AbstractEventLoop) -> None:
-    """Run the loop until `ends` is set.
-
-    A tool that calls sys.exit() stops `run_forever`, and the other tasks must go on.
-    """
+    """Keep restarting the loop, because a tool that calls sys.exit() breaks out of `run_forever`."""
     while not ends.is_set():
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
 
 
 async def _end_all() -> None:
-    """Cancel all other tasks of the running loop, and wait until they have ended."""
     await end_tasks(task for task in asyncio.all_tasks() if task is not asyncio.current_task())
 
 
 def waiting(
     method: "Callable[Concatenate[planner.Planner, Parameters], Coroutine[Any, Any, Value]]",
 ) -> "Callable[Concatenate[Planner, Parameters], Value]":
-    """Turn a method of the asynchronous planner into a method of the blocking one, with the same parameters."""
+    """Wrap a method of the async planner as a blocking method with the same signature."""
 
     @wraps(method)
     def wait(self: "Planner", /, *args: Parameters.args, **named: Parameters.kwargs) -> Value:
@@ -177,10 +171,7 @@ def waiting(
 
 
 class Planner:
-    """Opens calls and follows them to their ends, with the methods of `epochfence.clients.Planner`.
-
-    Each method waits for its answer.
-    """
+    """Opens calls and waits for their outcomes. The blocking version of `epochfence.clients.Planner`."""
 
     def __init__(
         self,
@@ -233,7 +224,7 @@ class _DispatchClient:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        """Stop it, and raise its error if it has failed."""
+        """Stop the client, and re-raise its error if it failed."""
         if self._connection.home.is_this_process:
             self._connection.wait_for(self._client.__aexit__(kind, error, at))
 
@@ -242,7 +233,7 @@ class _DispatchClient:
         self._connection.wait_for(self._client.run())
 
     def stop(self, grace_ms: int = GRACE_MS) -> None:
-        """Stop it, and return at once. Functions that still run after `grace_ms` are cancelled."""
+        """Request a shutdown without waiting. Functions still running after `grace_ms` are cancelled."""
         self._connection.soon(self._client.stop, grace_ms)
 
 
@@ -278,7 +269,7 @@ class ToolGateway(_DispatchClient):
 
 
 class Compensator(_DispatchClient):
-    """Undoes the calls that are given up, with the options of `epochfence.clients.Compensator`."""
+    """Undoes aborted calls. Takes the options of `epochfence.clients.Compensator`."""
 
     def __init__(
         self,
@@ -290,19 +281,19 @@ class Compensator(_DispatchClient):
         super().__init__(connection, self._compensator)
 
     def register(self, tool: str, function: CompensationFunction) -> None:
-        """Undo the calls of this tool with this function from now on, also the calls that wait."""
+        """Set the tool's undo function. It also applies to calls that are already waiting."""
         self._compensator.register(tool, function)
 
 
 class Decisions:
-    """The committed decisions that are `wanted`, with the methods of `epochfence.clients.Decisions`."""
+    """Reads the decisions that match the filter `wanted`. The blocking version of `epochfence.clients.Decisions`."""
 
     def __init__(self, connection: BlockingConnection, wanted: DecisionFilter = EVERY_DECISION) -> None:
         self._connection = connection
         self._decisions = decision_reader.Decisions(connection.connection, wanted)
 
     def read(self, start: Mapping[int, int] | None = None, *, follow: bool = True) -> Iterator[CommittedDecision]:
-        """Yield each decision as soon as it is there. Close the iterator to stop following."""
+        """Yield decisions as they are committed. Close the iterator to stop following the log."""
         decisions = self._decisions.read(start, follow=follow)
         try:
             while True:

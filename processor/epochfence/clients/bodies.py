@@ -1,7 +1,7 @@
-"""Converts arguments, answers and payloads of a program to the bytes in the log.
+"""Serialize *bodies* (a call's arguments and results) to the bytes stored in the log.
 
-Bytes stay as they are, and text becomes UTF-8. Other values become canonical JSON. The processor compares bytes, so the
-same value must always give the same bytes. This also holds if a program has stored the value as JSON and read it back.
+Bytes pass through, text becomes UTF-8, and anything else becomes canonical JSON. The processor compares bytes, so equal
+values must serialize identically in every process, even after a round trip through JSON.
 """
 
 import inspect
@@ -17,26 +17,20 @@ from epochfence.errors import UsageError, must_be_function
 from epochfence.system.annotations import written_annotations
 from epochfence.wire.jsonl import canonical_json
 
-# ---- types of arguments -----------------------------------------------------------------------------------------
-
 
 def must_be_functions(of_tools: Mapping[str, Callable[..., object]]) -> None:
-    """Raise UsageError if a function cannot be called, or if its answer could never be sent."""
+    """Raise UsageError if a function is not callable or declares an unserializable return type."""
     for tool, function in of_tools.items():
         must_be_function(function, f"the function of {tool}")
         refuse_without_body(function, f"the function of {tool}")
 
 
-# ---- bodies -----------------------------------------------------------------------------------------------------
-
-
 Body = Any
-"""bytes, str, None, or a value with a JSON form: dict, list, number, bool, dataclass, Pydantic model, date, UUID,
-enum."""
+"""bytes, str, None, or anything JSON-serializable, including dataclasses, Pydantic models, dates, UUIDs and enums."""
 
 
 class NoBodyError(UsageError, TypeError):
-    """The value has no form as a body. The message names its type and not the value, so it may be logged."""
+    """A value cannot be serialized. The message contains only its type, so it is safe to log."""
 
     def __init__(self, given: object, why: str = "") -> None:
         self.given = type(given).__name__
@@ -46,7 +40,7 @@ class NoBodyError(UsageError, TypeError):
 
 
 def as_bytes(body: Body) -> bytes:
-    """The bytes of arguments or a payload. Raises NoBodyError if the value has no form as a body."""
+    """Serialize a body, or raise NoBodyError."""
     if body is None:
         return b""
     if isinstance(body, bytes | bytearray | memoryview):
@@ -59,17 +53,15 @@ def as_bytes(body: Body) -> bytes:
 
 
 def as_payload(body: Body) -> bytes | None:
-    """The bytes of a payload, or None for None: no payload and an empty payload differ in the log."""
+    """Like `as_bytes`, but preserve None: the log distinguishes a missing payload from an empty one."""
     if body is None:
         return None
     return as_bytes(body)
 
 
 def _canonical(value: Any) -> str:
-    """The canonical JSON of a value. Raises NoBodyError if it has none."""
     try:
-        # The way through JSON makes names to text and tuples to lists. A program that reads the value back gets these
-        # too.
+        # The round trip turns keys into strings and tuples into lists, as storing and reloading the value would.
         text = json.dumps(value, default=_known_to_json)
         return canonical_json(json.loads(text, object_pairs_hook=_refuse_double_names))
     except NoBodyError as error:
@@ -81,7 +73,7 @@ def _canonical(value: Any) -> str:
 
 
 def _refuse_double_names(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """The pairs of a JSON object as a dict. Raises ValueError for a name that is there twice, as in {1: …, "1": …}."""
+    """Build a dict, raising ValueError if keys collide as strings, as in {1: …, "1": …}."""
     pairs = list(pairs)
     by_name = dict(pairs)
     if len(by_name) < len(pairs):
@@ -90,13 +82,13 @@ def _refuse_double_names(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _known_to_json(value: Any) -> Any:
-    """Convert a value that `json` does not know into one that it knows."""
-    # Pydantic is imported where it is used, because it would double the time to import the clients.
+    """The `default` hook of `json.dumps`."""
+    # Imported lazily, because Pydantic would double the import time of the clients.
     from pydantic import BaseModel
     from pydantic_core import PydanticSerializationError, to_jsonable_python
 
     if isinstance(value, BaseModel):
-        # Pydantic's warnings would show values.
+        # Pydantic's warnings would leak field values.
         return _sets_in_order(value, value.model_dump(mode="json", warnings=False))
     if is_dataclass(value) and not isinstance(value, type) and not hasattr(value, "__pydantic_serializer__"):
         return {field.name: getattr(value, field.name) for field in fields(value)}
@@ -113,15 +105,14 @@ def _known_to_json(value: Any) -> Any:
 
 
 def _in_order(items: Iterable[Any]) -> list[Any]:
-    """The items in the order of their JSON. The order of a set differs between processes."""
+    """Sort deterministically. A set's iteration order differs between processes."""
     return [json.loads(text) for text in sorted(map(_canonical, items))]
 
 
 def _sets_in_order(value: Any, dumped: Any) -> Any:
-    """`dumped`, which is pydantic's JSON form of `value`, with each former set sorted.
+    """Return `dumped`, Pydantic's JSON form of `value`, with every list that came from a set sorted.
 
-    The dump has lists in place of sets, in an order that differs between processes. Only `value` shows which lists they
-    are.
+    Both are walked in parallel, because only `value` shows which lists were sets.
     """
     from pydantic import RootModel
 
@@ -140,19 +131,15 @@ def _sets_in_order(value: Any, dumped: Any) -> Any:
 
 
 def _attribute(value: Any, name: str) -> Any:
-    """A model's field, or None if the dump has a name that the model lacks."""
     return getattr(value, name, None)
 
 
-# ---- before an effect ------------------------------------------------------------------------------------------------
-
-
 _checked_functions: "WeakSet[Callable[..., Any]]" = WeakSet()
-"""The functions that have passed. A planner asks at each call, and reading annotations is slow."""
+"""A cache: planners validate on every call, and resolving annotations is slow."""
 
 
 def refuse_without_body(function: Callable[..., Any], name: str) -> None:
-    """Raise UsageError if the function's answer could never be sent. Call this before the function has an effect."""
+    """Raise UsageError if the function's result could never be serialized. Call this before running it."""
     called = _routine_of(function)
     can_be_remembered = inspect.isfunction(called)
     if can_be_remembered and called in _checked_functions:
@@ -163,7 +150,7 @@ def refuse_without_body(function: Callable[..., Any], name: str) -> None:
 
 
 def _routine_of(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The function that has the annotations: the one inside a `partial`, a method or a callable object."""
+    """Return the function that carries the annotations of a `partial`, a bound method or a callable object."""
     if isinstance(function, partial):
         function = function.func
     if not inspect.isroutine(function):
@@ -174,16 +161,17 @@ def _routine_of(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _refuse_unfit(function: Callable[..., Any], name: str) -> bool:
-    """Raise UsageError for a generator, or if the annotation of the answer has no JSON form.
+    """Raise UsageError for a generator function or an unserializable return annotation.
 
-    Returns whether the check is final. It is not final if the type of the answer may be defined later.
+    Returns False if the annotation cannot be resolved yet, in which case the check must not be cached.
     """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise UsageError(f"{name} is a generator function: it must return its answer, not yield it")
     if hasattr(function, "__wrapped__"):
-        return True  # it has the annotations of the function in it
+        # A decorator copies the wrapped function's annotations, but may return something else.
+        return True
     try:
-        # Only the answer's annotation is read. The type of a parameter is often imported only for type checkers.
+        # Resolve only the return annotation. Parameter types are often imported only under TYPE_CHECKING.
         answer = SimpleNamespace(__annotations__={"return": written_annotations(function).get("return")})
         returned = get_type_hints(answer, getattr(function, "__globals__", {}))["return"]
         unfit = returned is not type(None) and _has_no_json(returned)
@@ -200,7 +188,7 @@ def _refuse_unfit(function: Callable[..., Any], name: str) -> bool:
 
 @cache
 def _has_no_json(kind: Any) -> bool:
-    """Whether a type certainly has no JSON form. False for an interface, whose classes may have one."""
+    """Whether a type definitely has no JSON form. False for an interface, whose implementations may have one."""
     if get_origin(kind) in (Awaitable, Coroutine):
         return _has_no_json(get_args(kind)[-1])
     if get_origin(kind) in (Union, UnionType):

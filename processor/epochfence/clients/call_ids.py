@@ -1,18 +1,16 @@
-"""A call's id is its key. There are three ways to make one.
+"""Generate call ids, which deduplicate tool calls.
 
-A call with the same id is the same call: its answer is repeated, and the tool does not run again. A call with a new id
-has a new effect. So an agent that resumes must make the same id again, and two different calls must have different ids.
+Reusing an id returns the stored result without running the tool again. A resumed agent must therefore reproduce its
+ids, and distinct calls must never share one.
 
-- `mint`: for a call that is never repeated. If the program crashes before the event is written, id and call are lost.
-- `for_step`: from the position of the agent: its conversation or run, the step, the model's tool_call_id, and the
-  number of the call among those with the same tool_call_id. Models repeat tool_call_ids, so these alone identify no
-  call.
-- `for_business_key`: from the purpose of the effect, such as an order's number.
+- `mint`: a random id, for a call that is never repeated. A crash before the event is written loses the id and the call.
+- `for_step`: derived from the agent's position in a conversation. The model's tool_call_id is not enough on its own,
+  because models reuse them.
+- `for_business_key`: derived from the purpose of the effect, such as an order number.
 
-Do not make an id from the arguments. If a model words them differently the second time, there would be a second effect.
+Do not derive an id from the arguments: if the model rephrases them on a retry, the effect happens twice.
 
 Example:
-
     from epochfence.clients import call_ids
 
     assert call_ids.for_step("trip-7", 3, "call_a") == call_ids.for_step("trip-7", 3, "call_a")
@@ -36,7 +34,7 @@ _is_plain = re.compile(r"[A-Za-z0-9:@+=,._~-]+").fullmatch
 
 
 def mint() -> str:
-    """A new id: a UUIDv7 (RFC 9562), which sorts by its millisecond."""
+    """Return a new UUIDv7 (RFC 9562). These ids sort by creation time, to the millisecond."""
     milliseconds = time.time_ns() // 1_000_000
     random_bits = int.from_bytes(os.urandom(10), "big")
     value = (milliseconds & (1 << 48) - 1) << 80 | random_bits
@@ -47,12 +45,12 @@ def mint() -> str:
 
 
 def for_step(scope: str, step: int | str, tool_call_id: str, ordinal: int = 0) -> str:
-    """The id of a tool call in an agent's run.
+    """Return the id of a tool call in an agent's run.
 
-    `scope`: the conversation or run. Two of them must not have the same scope. `step`: the turn in it. `tool_call_id`:
-    from the model. `ordinal`: 0 for the first call with this tool_call_id in the step, 1 for the second, and so on.
+    `scope` uniquely identifies the conversation or run, and `step` is the position within it. `ordinal` counts, from 0,
+    the calls in one step to which the model gave the same `tool_call_id`.
 
-    Raises UsageError if a part is empty or has a wrong type.
+    Raises UsageError if a part is empty or has the wrong type.
     """
     must_be(str, scope=scope, tool_call_id=tool_call_id)
     must_be(int, str, step=step)
@@ -61,10 +59,11 @@ def for_step(scope: str, step: int | str, tool_call_id: str, ordinal: int = 0) -
 
 
 def for_business_key(kind: str, *key: str) -> str:
-    """The id of a call that may happen once for a key: `for_business_key("refund", order_id)`.
+    """Return the id of a call that may happen once per key: `for_business_key("refund", order_id)`.
 
-    The processor forgets a call `retention_ms` after its end (on Kafka: one day). Then the same id opens a new call.
-    Raises UsageError if a part is empty or has a wrong type, or if there is no key.
+    A call expires `retention_ms` after it closes (on Kafka: one day). The same id then opens a new call.
+
+    Raises UsageError if there is no key, or if a part is empty or has the wrong type.
     """
     if not key:
         raise UsageError("a business key needs its kind and at least one more part")
@@ -75,10 +74,7 @@ def for_business_key(kind: str, *key: str) -> str:
 
 
 def _joined(*parts: str) -> str:
-    """One id for the parts, different from the id of any other parts.
-
-    It is readable if it is short enough for a call_id.
-    """
+    """Join the parts unambiguously, and hash the result if it is too long for a call_id."""
     if not all(parts):
         raise UsageError("a part of the call's id is empty, so different calls could get the same id")
     try:

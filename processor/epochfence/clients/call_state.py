@@ -1,6 +1,12 @@
-"""The state of a call, from the committed decisions about it.
+"""Derive a call's state, as one of the types in `outcomes`, from the processor's decisions about it.
 
-A client watches the decisions. If they do not say enough, it also reads earlier ones.
+A planner keeps one `CallHistory` per call in progress. The newest decision usually suffices. Details that only an
+earlier decision carries, such as the committed payload or the abort reason, are fetched on demand.
+
+- `seq` numbers the decisions of a partition. `call_seq` numbers those of one call, from 1.
+- An *incarnation* distinguishes calls that reuse a call_id after it has expired.
+- A compensation with outcome OK closes an aborted call: its effect was either undone or deliberately *kept*.
+- The *right to start* determines which of several planners runs the tool. See `protocol.conventions.right_to_start`.
 """
 
 import asyncio
@@ -54,16 +60,15 @@ _WHAT_TO_DO = {
 }
 _DECISIONS_MAX = 1_000
 _SMALL_BODIES_BYTES = 1_000
-"""Smaller bodies stay in a decision, because a copy without them would take time and save little."""
+"""Below this size, stripping a cached decision's bodies is not worth the copy."""
 _LOOKUPS_MAX = 10_000
-"""A connection that cannot search looks at this many decisions after the commit, one by one."""
 _LOOK_BACK_S = 5.0
 
 
 class DecisionFacts(NamedTuple):
-    """The facts of a decision that bear on the right to start a tool.
+    """The parts of a decision that determine the right to start a tool.
 
-    `waited_ms`: the time from the event's append to the decision, by the brokers' clocks. `released`: its dispatch.
+    `waited_ms` is the time from the event's append to its decision, by the brokers' clocks.
     """
 
     event_id: str
@@ -72,15 +77,14 @@ class DecisionFacts(NamedTuple):
 
 
 def facts_of(committed: CommittedDecision) -> DecisionFacts:
-    """Take the facts from a decision that bear on the right to start a tool."""
     event = committed.decision.input
     return DecisionFacts(event.event_id, committed.timestamp_ms - event.timestamp_ms, committed.decision.dispatch)
 
 
 class CallHistory:
-    """The decisions about one call since this object was made. It is a `Watch`: use `with`, or call `close`.
+    """A `Watch` (a subscription to one call's decisions) that caches what it reads. Use `with`, or call `close`.
 
-    Without `with_reason`, a state has the reason "unknown" unless this object has seen it. That saves a search.
+    `with_reason=False` saves a log search: the abort reason is then "unknown" unless it is already cached.
     """
 
     def __init__(self, connection: Connection, call_id: str, *, with_reason: bool = True) -> None:
@@ -91,7 +95,7 @@ class CallHistory:
         self._look_back_s = _LOOK_BACK_S
         self._newest: CommittedDecision | None = None
         self._known: dict[int, CommittedDecision] = {}
-        """By call_seq, for the newest incarnation. They are folded only if an answer needs more than the newest."""
+        """call_seq -> decision, for the newest incarnation only."""
 
     def __enter__(self) -> "CallHistory":
         return self
@@ -105,7 +109,7 @@ class CallHistory:
 
     @property
     def would_wait(self) -> bool:
-        """Whether `next` is known to have neither a decision nor an error now."""
+        """Whether `next` is known to block, because no decision or error is ready."""
         return getattr(self._watch, "would_wait", False)
 
     async def next(self) -> CommittedDecision:
@@ -119,18 +123,16 @@ class CallHistory:
         return committed
 
     def _remember(self, committed: CommittedDecision) -> None:
-        """Keep a decision by its call_seq.
-
-        Beyond the limit only an OK is kept, because it says how the call has ended.
-        """
+        """Cache a decision. An OK is exempt from the size limit, because it records how the call was closed."""
         if len(self._known) < _DECISIONS_MAX or committed.decision.outcome is Outcome.OK:
             self._known[committed.decision.call_seq] = _without_repeated_bodies(committed)
 
     async def ask(self, event: Event, timeout_ms: int) -> Answer:
-        """Append an event. Returns the state of the call after the decision about the event.
+        """Append an event, wait for its decision, and return the call's resulting state.
 
-        Returns `Unknown` if the cluster or the processor does not answer. Otherwise raises as `standing`.
+        Returns `Unknown` if the cluster or the processor does not respond. For other errors, see `resolve_state`.
         """
+        # Optional history searches may use at most half of the timeout.
         self._look_back_s = min(_LOOK_BACK_S, timeout_ms / 2_000)
         try:
             committed = await ask(self._connection, self, event, timeout_ms)
@@ -147,14 +149,13 @@ class CallHistory:
             return Unknown(event.call_id, str(error))
 
     async def standing(self, committed: CommittedDecision, *, ours: bool = False) -> Answer:
-        """The state of the call after this decision. `ours`: the decision answers an event of this client.
+        """Return the call's state after this decision. `is_own_event`: this client sent the decided event.
 
         Raises:
-
         - NoSuchCallError if there is no call
         - CallRefusedError if the event was not admitted
-        - CallConflictError if a ToolCall differs from the call that has its id
-        - ClusterError and LogError if the committed answer cannot be read
+        - CallConflictError if a ToolCall differs from the existing call with its id
+        - ClusterError or LogError if the committed result cannot be read
         """
         decision = committed.decision
         if decision.status is None:
@@ -174,9 +175,9 @@ class CallHistory:
         return Escalated(decision.call_id, _incarnation(decision), decision.live_epoch, reason)
 
     async def _permit(self, committed: CommittedDecision, ours: bool) -> Permit:
-        """The permit of the live epoch. `ours`: the decision answers an event of this client.
+        """Build the permit for the live epoch.
 
-        Its deadline counts from now, because only the planner that opened the epoch knows its begin.
+        The deadline counts from now, because only the planner that opened the epoch knows when it started.
         """
         decision = committed.decision
         dispatch = committed.decision.dispatch
@@ -197,7 +198,7 @@ class CallHistory:
         )
 
     async def _committed(self, committed: CommittedDecision) -> Answer:
-        """The outcome of a committed call: kept, compensated, failed or succeeded. It may read earlier decisions."""
+        """Return the outcome of a committed call, fetching earlier decisions if needed."""
         decision = committed.decision
         call_id = decision.call_id
         incarnation = _incarnation(decision)
@@ -219,17 +220,17 @@ class CallHistory:
         return Committed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
 
     async def _kept_answer(self, committed: CommittedDecision, seq: int) -> bytes:
-        """The answer that a fence has kept. It is the evidence in the dispatch of the decision `seq`."""
+        """Fetch a late result whose effect was kept. Decision `seq` carries it as its dispatch's `evidence`."""
         late = (await self._connection.decision(committed.partition, seq)).decision
         if late.call_id != self._call_id or late.dispatch is None or late.dispatch.evidence is None:
             raise LogError(f"call {self._call_id!r} is kept, but decision {seq} does not have its answer")
         return late.dispatch.evidence
 
     async def _closed_view(self, committed: CommittedDecision) -> CallView | None:
-        """The view of a committed call that includes the OK of its live epoch. None if the call cannot have one.
+        """Return a view that includes the OK that closed the live epoch, or None if there cannot be one.
 
-        Only that OK says whether the effect was undone or kept. Raises ClusterError, LogError or TimeoutError if it
-        cannot be read: the state is then not known.
+        Only that OK records whether the effect was undone or kept. If it cannot be read, the state is unknown, and
+        ClusterError, LogError or TimeoutError is raised.
         """
         decision = committed.decision
         is_own_answer = decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == decision.live_epoch
@@ -242,6 +243,7 @@ class CallHistory:
         if decision.committed_epoch == decision.live_epoch:
             committing = await self._connection.decision(committed.partition, decision.commit_seq)
             return self._view_up_to(committed, committing)
+        # A late effect started another epoch after the commit, so the OK is not at `commit_seq`.
         earlier = await self._search_back(partial(_closes_epoch, decision.live_epoch))
         view = self._view_up_to(committed)
         if view.closed_by is not None or len(earlier) >= decision.call_seq - 1:
@@ -249,9 +251,9 @@ class CallHistory:
         return self._view_up_to(committed, await self._look_up_closing(committed, decision.commit_seq))
 
     async def _look_up_closing(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision:
-        """The decision that has closed the live epoch after the commit, or `committed` if there is none.
+        """Return the decision that closed the live epoch after the commit, or `committed` if there is none.
 
-        It reads the decisions one by one: the connection cannot search, or its search has ended short.
+        This linear scan is the fallback when the connection cannot search, or its search was incomplete.
         """
         for seq in range(commit_seq + 1, committed.decision.seq):
             if seq > commit_seq + _LOOKUPS_MAX:
@@ -262,15 +264,12 @@ class CallHistory:
         return committed
 
     def _view_up_to(self, last: CommittedDecision, *more: CommittedDecision) -> CallView:
-        """The view after a decision, from the known decisions and these."""
+        """Fold the cached decisions and `extra`, up to and including `last`."""
         by_seq = {committed.decision.seq: committed.decision for committed in (*self._known.values(), *more, last)}
         return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
 
     async def _committed_payload(self, committed: CommittedDecision) -> bytes | None:
-        """The committed payload.
-
-        Only the decision that commits has it. Later decisions name the `seq` of that decision.
-        """
+        """Only the committing decision carries the payload. Later ones refer to it by `commit_seq`."""
         decision = committed.decision
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
         if decision.seq == decision.commit_seq:
@@ -278,10 +277,7 @@ class CallHistory:
         return (await self._connection.decision(committed.partition, decision.commit_seq)).decision.payload
 
     async def _why_given_up(self) -> str:
-        """The reason of the first decision that released a compensation, or "unknown".
-
-        An answer that was too large takes precedence.
-        """
+        """Return why the first undo was dispatched, or "unknown". An oversized result takes precedence."""
         if self._with_reason:
             first = await self._first_decisions(_gives_up)
         else:
@@ -289,20 +285,20 @@ class CallHistory:
         return CallView.of(self._call_id, (committed.decision for committed in first)).given_up_why or "unknown"
 
     async def read_error_detail(self) -> str:
-        """The text that came with the event which gave the call up. Empty if there is none, or it cannot be read."""
+        """Return the detail text of the event that aborted the call, or "" if it is missing or unreadable."""
         first = next(filter(_gives_up, await self._first_decisions(_gives_up)), None)
         return "" if first is None else remark_of(first.decision.input.event_id).detail
 
-    # ---- what came before -------------------------------------------------------------------------------------------
+    # ---- earlier decisions -------------------------------------------------------------------------------------------
 
     async def from_first_decision(self) -> list[DecisionFacts]:
-        """The facts of all decisions about the call. The list is shorter or empty if decisions cannot be read."""
+        """Return the metadata of all the call's decisions. The list is truncated if some cannot be read."""
         if self._newest is not None and self._newest.decision.call_seq == 1:
             return [facts_of(self._newest)]  # the usual case: the call has just opened
         return [facts_of(committed) for committed in await self._first_decisions(lambda _: False)]
 
     async def _first_decisions(self, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
-        """The decisions about the call, from its first one. If the search fails, only the known ones are returned."""
+        """Like `_fetch_history`, but fall back to the cache on an error or timeout."""
         try:
             return await self._search_back(enough, self._look_back_s)
         except (EpochfenceError, TimeoutError) as error:
@@ -313,9 +309,9 @@ class CallHistory:
     async def _search_back(
         self, enough: Callable[[CommittedDecision], bool], within_s: float | None = None
     ) -> list[CommittedDecision]:
-        """The decisions about the call from the first one to the newest, or to the first that is `enough`.
+        """Return the call's decisions from the first to the newest, or at least to one that matches `stop_at`.
 
-        The list may end earlier if the connection cannot search. Raises TimeoutError, ClusterError and LogError.
+        The list may be shorter if the connection cannot search. Raises TimeoutError, ClusterError or LogError.
         """
         known = self._known_from_first()
         if self._newest is None or len(known) >= self._newest.decision.call_seq or any(map(enough, known)):
@@ -329,14 +325,14 @@ class CallHistory:
         return self._known_from_first()
 
     def _known_from_first(self) -> list[CommittedDecision]:
-        """The known decisions about the call, from its first one up to the first gap."""
+        """Return the cached decisions from call_seq 1 up to the first gap."""
         return [self._known[number] for number in takewhile(self._known.__contains__, count(1))]
 
 
 def _without_repeated_bodies(committed: CommittedDecision) -> CommittedDecision:
-    """A copy of a later decision without large arguments and evidence in its dispatch, to save memory.
+    """Drop large arguments and evidence from any decision but the call's first, to save memory.
 
-    Each dispatch repeats the arguments, and a fence may try an undo for days.
+    Every dispatch repeats the arguments, and an undo may be retried for days.
     """
     dispatch = committed.decision.dispatch
     if dispatch is None or committed.decision.call_seq == 1:
@@ -352,7 +348,6 @@ def _has_dispatch(committed: CommittedDecision) -> bool:
 
 
 def _gives_up(committed: CommittedDecision) -> bool:
-    """Whether a decision releases a compensation."""
     return committed.decision.dispatch is not None and committed.decision.dispatch.action is Action.COMPENSATE
 
 
@@ -364,7 +359,7 @@ def _closes_epoch(epoch: int, committed: CommittedDecision) -> bool:
 
 
 def _about_no_call(decision: Decision, event: Event | None = None) -> Exception:
-    """The error for a decision that has no call: the event was refused, or the call does not exist."""
+    """Build the error for a decision without call state: the event was rejected, or the call does not exist."""
     what_to_do = _WHAT_TO_DO.get(decision.reason)
     if what_to_do is None:
         return NoSuchCallError(f"there is no call {decision.call_id!r}: it was never opened, or it is forgotten")
@@ -376,7 +371,6 @@ def _about_no_call(decision: Decision, event: Event | None = None) -> Exception:
 
 
 def _incarnation(decision: Decision) -> int:
-    """The incarnation in a decision about a call that has opened."""
     assert decision.incarnation is not None, "only a CANCELLED call has none"
     return decision.incarnation
 
@@ -388,10 +382,10 @@ _LEFT_MAX = 100_000
 
 
 def opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
-    """The event_id of a ToolCall whose sender runs the tool.
+    """Return an event_id for a ToolCall whose sender runs the tool itself.
 
-    The id says how long the sender waits for the decision. With `finishes` it also says that the call is finished, and
-    not undone, if it is in doubt.
+    The id encodes how long the sender waits for the decision. With `finishes`, it also marks the call for forward
+    recovery: if its outcome is in doubt, it is completed instead of undone.
     """
     why = opening_why(answer_timeout_ms)
     if finishes:
@@ -400,37 +394,34 @@ def opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
 
 
 def asking_id() -> str:
-    """The event_id of a question for the right to start."""
+    """Return an event_id for a state query that also claims the right to start."""
     return new_id(ASKING_WHY)
 
 
 class AbandonedRights:
-    """Events of this process that may have the right to start, and whose callers do not wait any more.
+    """Ids of this process's events that may hold the right to start, but whose callers have stopped waiting.
 
-    If a call is asked for again, over any connection, that caller takes over the right. Threads may share this object.
+    The next caller to request the same call, over any connection, inherits the right. Thread-safe.
     """
 
     def __init__(self) -> None:
         self._event_ids: BoundedDict[str, None] = BoundedDict(_LEFT_MAX)
 
     def leave(self, event_ids: Iterable[str]) -> None:
-        """Add events. Above 100,000, the oldest are forgotten, and their calls are fenced at the deadline."""
+        """Add events. Beyond the size limit the oldest are evicted, and their calls simply time out."""
         for event_id in event_ids:
             self._event_ids[event_id] = None
 
     def has(self, event_id: str) -> bool:
-        """Whether the caller of this event has left, and no other caller has taken its right over."""
         return event_id in self._event_ids
 
     def take(self, event_id: str) -> bool:
-        """Take over the right of an event whose caller has left.
-
-        Returns False if it is not here, so only one gets it.
-        """
-        return self._event_ids.pop(event_id, self) is None  # one step, for threads. Each stored value is None
+        """Take over an abandoned event's right. Returns True to at most one caller."""
+        # `pop` is atomic. Stored values are None, and `self` is the sentinel for a missing key.
+        return self._event_ids.pop(event_id, self) is None
 
     def clear(self) -> None:
-        """Forget all events. A forked process does this, because the events belong to its parent."""
+        """Drop all events. Called after a fork, because they belong to the parent process."""
         self._event_ids.clear()
 
 

@@ -1,4 +1,8 @@
-"""Finds out how a committed call was closed. A later decision does not say who closed it, or whether it was kept."""
+"""Search the log for how a committed call was closed.
+
+Only the closing decision records who closed the call, and whether its effect was undone or *kept* (deliberately left in
+place). Callers have a later decision, such as the response to a state query, and search backward from it.
+"""
 
 from contextlib import suppress
 
@@ -13,9 +17,9 @@ from epochfence.protocol.vocabulary import EventType
 
 
 async def find_last_step(connection: Connection, later: CommittedDecision) -> Decision | None:
-    """The last decision before `later` that has closed its committed call or raised its epoch.
+    """Return the last decision before `later` that closed its committed call or started a new epoch.
 
-    None if the log cannot tell any more. Raises ClusterError if another try may tell.
+    Returns None if that decision cannot be found any more. Raises ClusterError if a retry may succeed.
     """
     call = later.decision
     assert call.commit_seq is not None, "the call is committed"
@@ -23,7 +27,8 @@ async def find_last_step(connection: Connection, later: CommittedDecision) -> De
         with suppress(LogError):
             return (await connection.decision(later.partition, call.commit_seq)).decision
         return None
-    # A clean-up has followed the commit. Only a search finds it, and on a busy log that search times out every time.
+    # A clean-up (the undo of a late effect) started another epoch after the commit, and only a search can find it. On a
+    # busy log the search times out every time, so its errors are not worth a retry.
     with suppress(EpochfenceError):
         earlier = await reader_of(connection).decisions_before(later, lambda _: False)
         for found in reversed(earlier):
@@ -33,7 +38,7 @@ async def find_last_step(connection: Connection, later: CommittedDecision) -> De
 
 
 async def may_be_kept_by_operator(connection: Connection, later: CommittedDecision) -> bool:
-    """Whether an operator has kept the call before `later`, or the log cannot tell. Raises as `find_last_step`."""
+    """Return True if an operator kept the call's effect before `later`, or if that cannot be determined."""
     if later.decision.commit_seq is None:
         return False
     step = await find_last_step(connection, later)

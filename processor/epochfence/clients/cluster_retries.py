@@ -1,4 +1,4 @@
-"""Repeats an action while the cluster does not answer, with exponential backoff."""
+"""Retry with exponential backoff while the cluster is unavailable."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -18,15 +18,14 @@ RETRY_MAX_S = 5.0
 
 
 def pauses_s() -> Iterator[float]:
-    """The exponential backoff between attempts, in seconds: each is twice the one before it, up to 5 s."""
+    """Return an endless series of delays that double up to RETRY_MAX_S."""
     return backoffs(RETRY_FIRST_S, RETRY_MAX_S)
 
 
 async def retry(action: Callable[[], Awaitable[Result]]) -> Result:
-    """Repeat an action until it works, with exponential backoff up to 5 s.
+    """Retry an action indefinitely while the cluster is unavailable or denies access.
 
-    Use this for events that must not get lost while the process lives. It waits if the cluster does not answer, or if a
-    right was taken away.
+    Use this for events that must not be lost as long as the process is alive.
     """
     pauses = pauses_s()
     while True:

@@ -1,11 +1,13 @@
-"""The compensator undoes the effect of a fenced call for each COMPENSATE dispatch.
+"""The compensator: runs the user's undo function for each aborted call, and reports the outcome to the log.
 
-Its answer OK means that the effect of the call is absent. Through a crash at any line:
+The processor requests an undo with a COMPENSATE *dispatch* (a command inside a decision), and retries it under new
+epochs with the same idempotency key. Reporting OK means that no effect of the call remains. `DispatchLoop` reads and
+schedules the dispatches. A *journal*, the compensator's own durable store, makes it crash-safe:
 
-1. When a key is done, the journal records it with its execution. Then the compensator sends OK. It does not run the key
-   again: it answers a later dispatch of the key with OK and the same execution.
-2. A key that is not done runs again. So the function must first look for the effect by the call's own key, because an
-   earlier run may have undone a part of it.
+1. A completed undo is journaled with its key and execution_id before OK is sent. A later dispatch of that key gets the
+   same OK, without running the function again.
+2. An undo that is not journaled runs again. The function must therefore look up the effect by the call's key first,
+   because an earlier attempt may have partly undone it.
 """
 
 import asyncio
@@ -45,20 +47,20 @@ from epochfence.wire.call_uuid import HasUuid
 log = Log()
 
 REMEMBER_MS = 30 * 24 * 3600 * 1000
-"""Time until the journal forgets a done key. If a call is still unsettled then, its compensation may run again."""
+"""How long completed undos stay in the journal. If a call is still unsettled then, its undo may run again."""
 _FORGET_EVERY_MS = 3600 * 1000
 _ACCEPTED = (Verdict.COMMIT, Verdict.SETTLE)
 _KEEPS_FAILING = 3
-"""The first failed try from this number on is logged as an error. A late answer may replace a try."""
+"""A threshold rather than an exact match, because a late result can supersede an attempt."""
 _MOST_FAILING = 10_000
 OTHERS_FIRST_MS = 3_000
-"""Time for which a compensator leaves a call to the process that has made the call."""
+"""How long other compensators wait, so that the process that made a call can undo it first."""
 
 
 class NotCompensated(PortableError):  # noqa: N818 - an answer, not a fault of the program
-    """Raised by a compensator's function if the effect is certainly still there.
+    """Raised by an undo function if the effect definitely still exists.
 
-    The function runs again in the next epoch. `payload` is stored in the log.
+    The function is retried in the next epoch. `payload` is stored in the log.
     """
 
     remark: str = Why.NOT_UNDONE
@@ -69,18 +71,19 @@ class NotCompensated(PortableError):  # noqa: N818 - an answer, not a fault of t
 
 
 class NoAnswer(Exception):  # noqa: N818 - no fault of the program
-    """Raised by a function that leaves its dispatch to a newer epoch or to another process. Nothing is sent."""
+    """Raised by an undo function to report nothing, leaving the call to a newer epoch or another process."""
 
 
 @dataclass(frozen=True, slots=True)
 class CompensationRun(HasUuid):
-    """One try to undo a call. The compensator's function gets this.
+    """One attempt to undo a call, passed to the undo function.
 
-    - `uuid`, `call_idempotency_key`: the keys that the tool had. The function finds the effect by the one it sent.
-    - `idempotency_key`: the key of the compensation. It is the same in every try.
-    - `evidence`: the payload of a late answer about the effect, or None.
-    - `token`: store it at the resource (`epochfence.clients.fence_guard`), also if there is nothing to undo. Then the
-      resource refuses a later execution of the call.
+    - `uuid`, `call_idempotency_key`: the original call's keys. Find the effect by whichever the tool sent to the
+      backend.
+    - `idempotency_key`: the key of the compensation itself, the same for every attempt.
+    - `evidence`: the payload of the tool's late result, if there was one.
+    - `token`: store it at the resource (`epochfence.clients.fence_guard`), even if there is nothing to undo, so that
+      the resource rejects a late write from the tool.
     - `deadline_s`: on the event loop's clock.
     """
 
@@ -104,26 +107,24 @@ CompensationFunction = Callable[[CompensationRun], Awaitable[Body]] | Callable[[
 
 
 class Compensator(DispatchLoop):
-    """Undoes calls with `handlers`: tool -> function, or one function for all tools.
+    """Undoes aborted calls with `handlers`: a mapping of tool name to function, or one function for all tools.
 
-    If the function returns, the outcome is OK: the effect is absent. NotCompensated means FAILED, and any other error
-    UNKNOWN. For one call, only one function runs at a time. The second try waits `retry_first_ms`. Each later try waits
-    twice as long, up to `retry_max_ms` and the call's `timeout_ms`.
+    Returning reports OK (no effect remains), NotCompensated reports FAILED, and any other error reports UNKNOWN.
+    Attempts for one call never overlap. The retry delay starts at `retry_first_ms` and doubles, capped by
+    `retry_max_ms` and the call's `timeout_ms`. Calls to a tool without a function wait until `register` adds one.
 
-    - `journal`: must survive the process. All compensators of a topic prefix share it. Two compensators may run a key
-      at the same time, and still answer with one execution.
-    - `concurrency`, `concurrency_per_tool`: the most functions that run at once, in all and of one tool. With neither,
-      the tools share 64 slots, and each may run 8 functions even if those are taken.
-    - `is_ours`: for several processes with the same handlers. It says whether this process has made the call with a
-      call_id. The others leave the call to this process for 3 s, or half of the call's `timeout_ms`.
-    - `on_attention`: gets the `epochfence.stories.Story` of each call of these tools that needs an operator, at least
-      once. If it raises, it is called again later.
-    - `policy`: a fence gives its own, which also recovers abandoned calls. `grace_ms`: the time for the last undos at
-      the end of an `async with` block.
+    - `journal`: must be durable, and shared by all compensators of a topic prefix. Two of them may run the same undo
+      concurrently, but both report the same execution.
+    - `concurrency`, `concurrency_per_tool`: limits on running functions, overall and per tool. By default, tools share
+      64 slots, and each is guaranteed 8 even when those are full.
+    - `is_ours`: for replicas with the same handlers. Given a call_id, returns whether this process made the call. Other
+      replicas wait 3 s, or half the call's `timeout_ms` if that is shorter, before undoing it.
+    - `on_attention`: receives the `epochfence.stories.Story` of each escalated call to these tools, at least once. It
+      is retried if it raises.
+    - `policy`: recovery hooks. A `Fence` passes its own, which also recovers abandoned calls.
+    - `grace_ms`: how long to wait for pending undos when the `async with` block exits.
 
-    The calls of a tool without a function wait until `register` adds one.
-
-    Use it as an async context manager, or `run` it until `stop` is called. Raises UsageError if a value does not fit.
+    Use it as an async context manager, or `run` it until `stop` is called. Raises UsageError for an invalid option.
 
     Example:
 
@@ -187,28 +188,24 @@ class Compensator(DispatchLoop):
         self._grace_ms = grace_ms
         self._attention = Attention(connection, on_attention, self._alerts_for, self._moved.set, self._policy)
         self._owed: frozenset[str] | None = None
-        """The calls that are undone before the end. None until the end begins."""
+        """The calls to undo before shutting down. None until shutdown starts."""
         self._warned: set[str] = set()
         self._failing: BoundedDict[str, None] = BoundedDict(_MOST_FAILING)
-        """The keys of the undos that were logged as failing, oldest first."""
         self._unread: dict[str, Compensation] = {}
-        """event_id -> answer with a payload whose decision has not been read."""
+        """event_id -> sent event with a payload. Retained in case the processor rejects it as oversized."""
         self._keys_with_payload: dict[str, str] = {}
-        """execution_id -> a done key whose payload the journal has, until the log has accepted it."""
+        """execution_id -> journal key whose payload can be erased once the processor accepts the OK."""
         self._keys_to_erase: list[str] = []
         self._forgot_at_ms = 0
         self._written_before: dict[tuple[str, int], int] = {}
-        """(input topic, partition) -> offset that the connection had written when this compensator began."""
+        """(input topic, partition) -> last offset that the connection wrote before this compensator started."""
         self._decided: dict[tuple[str, int], int] = {}
-        """(input topic, partition) -> offset up to which decisions were read."""
+        """(input topic, partition) -> offset of the last event whose decision has been read."""
         self._awaited: dict[tuple[str, int], int] = {}
-        """(input topic, partition) -> offset up to which decisions must be read before the end."""
+        """(input topic, partition) -> offset that `_decided_offsets` must reach before shutdown."""
 
     def register(self, tool: str, function: CompensationFunction) -> None:
-        """Undo the calls of this tool with this function from now on, also the calls that wait.
-
-        Any thread may call this.
-        """
+        """Set the tool's undo function. It also applies to calls that are already waiting. Thread-safe."""
         must_be(str, tool=tool)
         must_be_functions({tool: function})
         self._registered[tool] = function
@@ -222,34 +219,34 @@ class Compensator(DispatchLoop):
         """Whether this compensator has a function for the tool and reads this topic of decisions."""
         return self._connection.decisions_topic_id == decisions_topic_id and self._handler(tool) is not None
 
-    # ---- for its policy -----------------------------------------------------------------------------------------
+    # ---- called by the recovery policy -------------------------------------------------------------------------------
 
     def reopen(self, released: CommittedDecision) -> None:
         """Retry the dispatch of this decision, although the processor has escalated its call."""
         self._open.take(released)
 
     def postpone(self, run: CompensationRun) -> None:
-        """Queue the dispatch of a try again, behind its backoff. The try must end with NoAnswer."""
+        """Requeue the attempt's dispatch with its backoff delay. The attempt must then raise NoAnswer."""
         opened = self._open.under_token(run.call_id, run.token)
         waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))
         if opened is not None and (run.call_id, run.token) not in waiting:
             self._enqueue(opened)
 
     def abandon(self, run: CompensationRun) -> None:
-        """End the dispatch of a try without an answer."""
+        """Drop the attempt's dispatch without reporting an outcome."""
         self._open.leave(run.call_id, run.token)
 
     def spawn(self, work: Coroutine[Any, Any, None], *, delays_end: bool = True) -> "asyncio.Task[None]":
-        """Run work beside the undos. Its error ends the compensator."""
+        """Start a background task whose failure stops the compensator. With `delays_end`, shutdown waits for it."""
         return self._start_task(work) if delays_end else self._spawned(work)
 
-    # ---- start and journal --------------------------------------------------------------------------------------
+    # ---- lifecycle and journal ---------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Undo calls until `stop` is called. This works once for each object, in the event loop of its connection.
+        """Undo calls until `stop` is called. Call this once per instance, in the connection's event loop.
 
-        It waits while the cluster does not answer. Raises UsageError if a topic is missing or may not be used, LogError
-        if the log contradicts itself, and the errors of the journal.
+        Waits out cluster outages. Raises UsageError if a topic is missing or access is denied, and LogError if the log
+        is inconsistent. Journal errors propagate.
         """
         _RUNNING.add(self)
         try:
@@ -258,7 +255,6 @@ class Compensator(DispatchLoop):
             _RUNNING.discard(self)
 
     async def _begin(self) -> Mapping[int, int]:
-        """Open the journal. Returns for each partition the offset where the reading begins."""
         self._written_before = dict(self._connection.written)
         topic_id = self._connection.decisions_topic_id
         owner = self.name + self._policy.positions_suffix
@@ -276,7 +272,7 @@ class Compensator(DispatchLoop):
         return self._policy.tool_prefix()
 
     async def _settle_earlier_starts(self) -> None:
-        """Log how many calls wait to be undone. Their dispatches are still open, so nothing else is to do."""
+        """Log the backlog of undos. Their dispatches are still open, so they are scheduled as usual."""
         owed = Counter(opened.tool for opened in self._open if self._handler(opened.tool) is not None)
         if owed:
             message = "the compensator undoes calls that were given up before it started"
@@ -291,9 +287,9 @@ class Compensator(DispatchLoop):
         await self._finishing.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Write to the journal where the next start reads, and erase the payloads that the log has accepted.
+        """Save the read positions, erase accepted payloads, and periodically prune the journal.
 
-        The positions stay before each call of which an operator is not told yet. Old keys are forgotten once an hour.
+        The positions never advance past an undelivered alert.
         """
         now_ms = self._connection.now_ms()
         await in_thread(self._keys.move, self._attention.held(self._policy.held(positions)))
@@ -305,15 +301,15 @@ class Compensator(DispatchLoop):
             self._forgot_at_ms = now_ms
             await in_thread(self._keys.forget, now_ms - REMEMBER_MS)
 
-    # ---- end --------------------------------------------------------------------------------------------------
+    # ---- draining at shutdown ----------------------------------------------------------------------------------------
 
     async def _finish_work(self) -> None:
-        """Undo the calls that are given up, before the compensator ends.
+        """Undo the calls aborted so far, before shutting down.
 
-        1. A planner that has just closed may have sent a late answer. The decision about it releases a compensation. So
-           first wait for the decisions about all events that were written over this connection.
-        2. Then try the open calls at once, and again until they are done. Do not start other calls, because a steady
-           load would never let this end.
+        1. Wait for the decisions on all events written over this connection. A planner that has just closed may have
+           sent a late result, whose decision dispatches an undo.
+        2. Start the pending undos immediately, and retry until they are done. Ignore newer calls, or a steady load
+           would prevent shutdown.
         """
         await self._wait_until(lambda: self._caught_up)
         await self._policy.before_stopping()
@@ -331,11 +327,9 @@ class Compensator(DispatchLoop):
         await self._attention.finish()
 
     def _has_read_awaited_decisions(self) -> bool:
-        """Whether the decisions were read about all events that this connection had written when the end began."""
         return all(self._decided.get(place, -1) >= offset for place, offset in self._awaited.items())
 
     def _calls_to_undo(self) -> int:
-        """The number of calls that wait for this compensator."""
         owed = (opened for opened in self._open if self._owed is None or opened.call_id in self._owed)
         return sum(
             self._handler(opened.tool) is not None and not self._policy.leaves_to_others(opened.call_id)
@@ -343,7 +337,7 @@ class Compensator(DispatchLoop):
         )
 
     def _log_remaining_work(self) -> None:
-        """Warn at the end if calls are not undone yet, or if undecided events may still release an undo."""
+        """Warn at shutdown if undos are pending, or if undecided events may still dispatch one."""
         calls = self._calls_to_undo()
         if calls:
             what = "the compensator stops before all calls are undone"
@@ -354,15 +348,14 @@ class Compensator(DispatchLoop):
         what_to_do = "start it again with the same journal"
         log.warning(f"{what}: {what_to_do}", name=self.name, calls=calls)
 
-    # ---- a try ----------------------------------------------------------------------------------------------------
+    # ---- running an undo ---------------------------------------------------------------------------------------------
 
     def _wait_s(self, opened: OpenDispatch) -> float:
-        """The delay before this try: the head start of the call's own process, and an exponential backoff."""
+        """Combine the head start of the process that made the call with an exponential retry backoff."""
         usual_ms = 0 if opened.attempt < 2 else backoff(opened.attempt - 2, self._retry_first_ms, self._retry_max_ms)
         return self._policy.backoff_ms(opened, self._maker_first_ms(opened), usual_ms) / 1000
 
     def _maker_first_ms(self, opened: OpenDispatch) -> int:
-        """The time for which this process still leaves a call to the process that has made it. 0 for its own calls."""
         if self._is_ours is None or self._is_ours(opened.call_id):
             return 0
         passed_ms = max(self._connection.now_ms() - opened.decided_at_ms, 0)
@@ -375,7 +368,6 @@ class Compensator(DispatchLoop):
         return self._handler(tool) is not None
 
     def _handler(self, tool: str) -> CompensationFunction | None:
-        """The function that undoes a tool, or None. A registered function comes before the functions in `handlers`."""
         if tool in self._registered:
             return self._registered[tool]
         if isinstance(self._handlers, Mapping):
@@ -383,7 +375,7 @@ class Compensator(DispatchLoop):
         return self._handlers
 
     async def _act_on(self, opened: OpenDispatch) -> None:
-        """Answer a COMPENSATE dispatch: with the journal's OK if its key is done, otherwise by running the function."""
+        """Resend the journaled OK if this undo has already completed. Otherwise run it."""
         function = self._handler(opened.tool)
         if function is None:
             self._warn_of(opened.tool)
@@ -397,22 +389,20 @@ class Compensator(DispatchLoop):
             await self._compensate(function, opened, dispatch)
 
     def _erase_later(self, done: Done) -> None:
-        """Note that the journal may drop the payload of this key when the log has accepted the answer."""
         if done.payload:
             self._keys_with_payload[done.execution_id] = done.key
 
     def _record_done(self, done_at_ms: Sequence[tuple[Done, int]]) -> list[Done]:
-        """Record a group of keys as done, at the time of the last one. Returns the journal's first entry for each."""
+        """Journal a batch of (entry, time in ms) at its last time. Return the stored entries: first write wins."""
         return self._keys.finish([done for done, _ in done_at_ms], done_at_ms[-1][1])
 
     def _warn_of(self, tool: str) -> None:
-        """Warn, once for each tool, that this compensator cannot undo it."""
         if tool not in self._warned:
             self._warned.add(tool)
             log.warning("this compensator has no function for the tool, and ignores its calls", tool=tool)
 
     async def _compensate(self, function: CompensationFunction, opened: OpenDispatch, dispatch: Dispatch) -> None:
-        """Run the function once, record the key if the effect is gone, and send the answer."""
+        """Run one undo attempt, journal it if it succeeded, and report the outcome."""
         execution_id = new_id()
         run = CompensationRun(
             opened.call_id,
@@ -429,12 +419,13 @@ class Compensator(DispatchLoop):
         try:
             outcome, payload, why = await _run(function, run, records_messages(self._connection))
         except NoAnswer:
-            self._changed.set()  # the end may not have to wait for this call any more
+            # Shutdown may no longer need to wait for this call.
+            self._changed.set()
             return
         if outcome is Outcome.OK:
             done = Done(dispatch.idempotency_key, execution_id, payload)
             first_done = await self._finishing.do((done, self._connection.now_ms()))
-            # If another compensator was first, the answer has its execution and its payload.
+            # If another compensator journaled this key first, report its execution and payload.
             execution_id = first_done.execution_id
             payload = first_done.payload
             self._erase_later(first_done)
@@ -443,19 +434,18 @@ class Compensator(DispatchLoop):
         await self._answer(opened, execution_id, outcome, payload, why)
 
     def _log_once_as_failing(self, run: CompensationRun, key: str, why: str) -> None:
-        """Log an error for an undo that keeps failing, once for each key."""
         if key in self._failing:
             return
         self._failing[key] = None
         see = command("audit timeline", run.call_id, log_options(self._connection))
         log.error("an undo keeps failing", tool=run.tool, call_id=run.call_id, why=why.partition("\n")[0], see=see)
 
-    # ---- an answer ------------------------------------------------------------------------------------------------
+    # ---- reporting outcomes ------------------------------------------------------------------------------------------
 
     async def _answer(
         self, opened: OpenDispatch, execution_id: str, outcome: Outcome, payload: bytes | None, why: str = ""
     ) -> None:
-        """Send a Compensation under the dispatch's token. `why` is the reason of a failed or unknown outcome."""
+        """Send a Compensation under the dispatch's token. `reason` explains a failed or unknown outcome."""
         event = Compensation(
             new_id(why),
             opened.call_id,
@@ -470,7 +460,7 @@ class Compensator(DispatchLoop):
         await self._send(event)
 
     async def _send(self, event: Compensation) -> None:
-        """Send the answer until the cluster has it. An answer that is too large is sent without its payload."""
+        """Append the event, retrying until it is acknowledged. Drop the payload if it is too large."""
         if event.payload is not None:
             self._unread[event.event_id] = event
         try:
@@ -482,28 +472,26 @@ class Compensator(DispatchLoop):
             await self._send_without_payload(event)
 
     async def _send_without_payload(self, event: Compensation) -> None:
-        """Send the answer again under a new event_id, without its payload, which was too large."""
         self._unread.pop(event.event_id, None)
         await self._send(replace(event, event_id=new_id(), payload=None))
 
     def _take(self, batch: Batch) -> None:
-        """Take a batch of decisions. When all are read, begin to send alerts."""
         super()._take(batch)
         if batch.caught_up:
             self._attention.tell()
             self._policy.on_caught_up()
 
     def _read_back(self, committed: CommittedDecision) -> None:
-        """Note how far the inputs are decided, and what the log has made of an answer of this compensator.
+        """Track the decided input offsets, and follow up on this compensator's own events.
 
-        The payload of an accepted answer may leave the journal. An answer that was too large is sent without its
-        payload.
+        An accepted event's payload can be erased from the journal. An oversized event is resent without its payload.
         """
         self._attention.take(committed)
         self._policy.take(committed)
         decision = committed.decision
         self._decided[decision.input.topic, decision.input.partition] = decision.input.offset
-        if decision.checkpoint is not None:  # it also covers the decisions that the reading has left out
+        # A checkpoint also covers the decisions that the reader skipped.
+        if decision.checkpoint is not None:
             for position in decision.checkpoint.inputs:
                 self._decided[position.topic, committed.partition] = position.next_offset - 1
         if decision.verdict in _ACCEPTED:
@@ -524,9 +512,9 @@ os.register_at_fork(after_in_child=_RUNNING.clear)
 
 
 class MissingCompensators:
-    """Warns about tools that no compensator undoes. It warns when a tool starts, because any call may be given up.
+    """Warns when a tool runs without a compensator, since any call may be aborted and need an undo.
 
-    It does not see compensators in other processes. `elsewhere` says that there are some.
+    Only compensators in this process are visible. `compensated_elsewhere` disables the check.
     """
 
     def __init__(self, connection: Connection, elsewhere: bool) -> None:
@@ -553,9 +541,9 @@ def _is_compensation(dispatch: Dispatch) -> bool:
 
 
 async def _run(function: CompensationFunction, run: CompensationRun, messages: bool) -> FunctionOutcome:
-    """Run the function to its end and return its outcome. `messages`: the reason also has the message of an error.
+    """Run an undo function and classify its outcome. `include_messages` adds the error message to the reason.
 
-    Raises NoAnswer, CancelledError if this is cancelled, and no other error.
+    Raises only NoAnswer and CancelledError.
     """
     end = await end_of(function, run, threads=callback_threads)
     if isinstance(end.error, NoAnswer):

@@ -1,5 +1,8 @@
 """Produce events and consume decisions with confluent-kafka's own `Producer` and `Consumer`.
 
+A decision is valid only once it is *sealed*, that is, followed by the checkpoint that ends its transaction. One that
+never gets its checkpoint is *void*. `SealedConsumer` buffers decisions until they are sealed.
+
 docs/clients/confluent-kafka.md has examples. Each `settings` argument defaults to `load_settings()`.
 """
 
@@ -49,27 +52,27 @@ _REBALANCING = (
 
 
 def producer_config(settings: Settings | None = None) -> dict[str, Any]:
-    """The config of a `Producer` of events: brokers, `[kafka]`, murmur2, idempotence and `acks=all`."""
+    """Return a `Producer` config for events: brokers, `[kafka]`, murmur2, idempotence and `acks=all`."""
     settings = settings or load_settings()
     return _with_default_logging(sender_config(settings, find_cluster(settings)))
 
 
 def consumer_config(group_id: str, settings: Settings | None = None) -> dict[str, Any]:
-    """The config of a `Consumer`: brokers, `[kafka]`, `read_committed`, the earliest offset, and no auto commit."""
+    """Return a `Consumer` config: brokers, `[kafka]`, `read_committed`, the earliest offset, and no auto commit."""
     settings = settings or load_settings()
     return _with_default_logging(plain_consumer_config(settings, find_cluster(settings), group_id))
 
 
 def _with_default_logging(config: dict[str, Any]) -> dict[str, Any]:
-    """Our logger is silent by default, and would hide from the user that no broker answers."""
+    """Remove epochfence's logger, which is silent by default and would hide broker connection errors."""
     return {name: value for name, value in config.items() if name != "logger"}
 
 
 class Partitioner:
-    """Gives the partition of a call by the log's pinned count, for `produce(..., partition=partitioner(call_id))`.
+    """Maps a call_id to its partition, for `produce(..., partition=partitioner(call_id))`.
 
-    librdkafka's murmur2 gives the same partition, but only until somebody adds partitions to the topic. The constructor
-    asks the cluster. It raises UsageError if a topic is missing, and ClusterError.
+    Uses the log's pinned partition count, so unlike librdkafka's murmur2 it stays correct when partitions are added.
+    The constructor queries the cluster, and raises ClusterError, or UsageError if a topic is missing.
     """
 
     def __init__(self, settings: Settings | None = None) -> None:
@@ -82,17 +85,18 @@ class Partitioner:
 
 
 class EventSerializer(Serializer):
-    """Serializes an event, or a dict with its fields. `source` is the sender's name for a dict that has none.
+    """Serializes an event, or a dict of its fields. `source` is the default sender name for dicts.
 
-    A dict has the fields of docs/reference/json-lines.md, and its bodies may also be bytes. The topic gives its `type`.
-    By default `event_id` and `execution_id` are random, `occurred_at_ms` is now, and `orphans` is COMPENSATE.
+    A dict follows docs/reference/json-lines.md, except that `arguments` and `payload` may also be bytes. By default,
+    `type` is inferred from the topic, `event_id` and `execution_id` are random, `occurred_at_ms` is now, and `orphans`
+    is COMPENSATE.
     """
 
     def __init__(self, source: str = "") -> None:
         self._source = source
 
     def __call__(self, obj: Event | Mapping[str, Any], ctx: SerializationContext | None = None) -> bytes:
-        """The value of the record. Raises SerializationError if the event is malformed or belongs to another topic."""
+        """Encode the event. Raises SerializationError if it is malformed or belongs to another topic."""
         topic = None if ctx is None else _input_topic(ctx.topic)
         event = self._from_fields(obj, topic) if isinstance(obj, Mapping) else obj
         kind = type(event)
@@ -105,7 +109,8 @@ class EventSerializer(Serializer):
         except (ValueError, TypeError) as error:
             raise SerializationError(f"the event cannot be written: {error}") from None
         found = fault(event, event.occurred_at_ms, Parameters())
-        if found is not None and found.reason is Reason.MALFORMED:  # the other limits are the processor's settings
+        # Size and age limits depend on the processor's settings, so they are not enforced here.
+        if found is not None and found.reason is Reason.MALFORMED:
             raise SerializationError(found.why)
         return value
 
@@ -132,7 +137,7 @@ def _input_topic(topic: str) -> str:
 
 
 class _LookupOnDemand:
-    """Connects to the cluster only when a value has a schema that this release does not have."""
+    """Connects to the cluster only when a record uses a schema that this release does not know."""
 
     def __init__(self, settings: Settings | None) -> None:
         self._settings = settings
@@ -164,7 +169,7 @@ class RecordDeserializer(Deserializer):
         self._decoders = {topic: ValueDecoder(schema, lookup) for topic, schema in schemas.items()}
 
     def __call__(self, value: bytes | None, ctx: SerializationContext | None = None) -> Decision | Event | None:
-        """Raises SerializationError for other bytes, and ClusterError if the writer's schema cannot be looked up."""
+        """Decode a value. Raises SerializationError if it is invalid, or ClusterError if the schema lookup fails."""
         if value is None:
             return None
         topic = DECISIONS if ctx is None or ctx.topic.endswith(DECISIONS) else _input_topic(ctx.topic)
@@ -176,10 +181,10 @@ class RecordDeserializer(Deserializer):
 
 
 class SealedConsumer:
-    """Subscribes a plain `Consumer` to `decisions`, and returns only the decisions about calls that count.
+    """Subscribes a `Consumer` to `decisions`, and returns only sealed decisions about calls.
 
     The consumer needs `read_committed` and no auto commit, as in `consumer_config`. Do not poll, seek or subscribe it
-    yourself. You close it. For one thread.
+    directly, but close it when you are done. Not thread-safe.
     """
 
     def __init__(self, consumer: Consumer, settings: Settings | None = None) -> None:
@@ -191,14 +196,14 @@ class SealedConsumer:
         self._next_offsets: dict[int, int] = {}
         self._first_offsets: dict[int, int] = {}
         self._in_step: set[int] = set()
-        """The partitions in which every record before the consumer's position has reached the seal."""
+        """Partitions in which every record before the consumer's position has been passed to `_seals`."""
         consumer.subscribe([self._topic], on_assign=self._assigned, on_revoke=self._forget)
 
     def poll(self, timeout: float = 1.0) -> list[CommittedDecision]:
-        """The next decisions of one partition, in order, or an empty list after `timeout` seconds. -1 waits for ever.
+        """Return the next decisions of one partition, in order, or [] after `timeout` seconds (-1: no limit).
 
-        Raises KafkaException for an error of the consumer, LogError if decisions are missing or unreadable, and
-        ClusterError if a schema cannot be looked up. No error skips a decision: the next call reads it again.
+        Raises KafkaException for a consumer error, LogError if decisions are missing or unreadable, and ClusterError if
+        a schema lookup fails. An error never skips a decision: the next call reads it again.
         """
         try:
             return self._poll(timeout)
@@ -208,7 +213,8 @@ class SealedConsumer:
 
     def _poll(self, timeout: float) -> list[CommittedDecision]:
         deadline_s = time.monotonic() + timeout
-        self._pass_markers()  # a busy partition must not keep the lag of the idle ones
+        # Do this up front too, or one busy partition would keep the idle ones from reaching zero lag.
+        self._pass_markers()
         while True:
             left_s = -1 if timeout < 0 else max(0.0, deadline_s - time.monotonic())
             message = self._consumer.poll(left_s)
@@ -220,13 +226,13 @@ class SealedConsumer:
                 return decisions
 
     def offsets(self) -> list[TopicPartition]:
-        """The offsets after all that `poll` has returned, for `Producer.send_offsets_to_transaction`."""
+        """Return the offsets to commit for everything polled so far, for `Producer.send_offsets_to_transaction`."""
         return [TopicPartition(self._topic, number, offset) for number, offset in self._next_offsets.items()]
 
     def commit(self) -> bool:
-        """Commit `offsets()` for the group, and wait for the answer. Raises KafkaException.
+        """Commit `offsets()` synchronously. Raises KafkaException.
 
-        Returns False if a rebalance has prevented the commit. The decisions may then be delivered again.
+        Returns False if a rebalance prevented the commit, in which case the decisions may be redelivered.
         """
         offsets = self.offsets()
         try:
@@ -239,7 +245,7 @@ class SealedConsumer:
         return True
 
     def _pass_markers(self) -> None:
-        """Move the offsets past commit markers and aborted records, which the consumer skips and a monitor counts."""
+        """Advance the offsets past commit markers and aborted records, which would otherwise show up as lag."""
         for place in self._consumer.position([TopicPartition(self._topic, number) for number in self._in_step]):
             number = place.partition
             if place.offset <= self._next_offsets.get(number, 0):
@@ -247,7 +253,8 @@ class SealedConsumer:
             if number in self._seals:
                 self._next_offsets |= self._seals[number].of(Fetched([], {number: place.offset}, set())).next_offsets
             else:
-                self._find_start(number, place.offset)  # the consumer may also have skipped archived decisions
+                # Raises if the consumer has also skipped archived decisions.
+                self._find_start(number, place.offset)
                 self._next_offsets[number] = place.offset
 
     def _assigned(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
@@ -278,6 +285,7 @@ class SealedConsumer:
             raise
 
     def _seal(self, record: CommittedRecord) -> list[CommittedDecision]:
+        """Buffer a record and return the decisions that it seals. A partition's first record may cause a seek."""
         number = record.partition
         if number not in self._seals:
             begin = self._begin_partition(number)
@@ -292,13 +300,13 @@ class SealedConsumer:
         return [committed for committed in sealed if not is_about_ledger(committed.decision)]
 
     def _begin_partition(self, number: int) -> int:
-        """Returns the offset to read from. The seal must see the checkpoint before the first wanted decision."""
+        """Return the offset to seek to: early enough to read the checkpoint before the first decision to deliver."""
         start, earliest = self._find_start(number, self._first_offsets[number])
         self._seals[number] = SealedRecords(self._topic, self._decoder, {number: start})
         return look_back_from(max(start, earliest), earliest)
 
     def _find_start(self, number: int, first_offset: int) -> tuple[int, int]:
-        """The group's next offset, and the partition's earliest. Raises LogError if the next one is gone."""
+        """Return (the group's next offset, the low watermark). Raises LogError if that offset is out of range."""
         place = TopicPartition(self._topic, number)
         start = self._next_offsets.get(number)
         if start is None:
@@ -306,7 +314,8 @@ class SealedConsumer:
         if start < 0:
             start = first_offset
         earliest, end = self._consumer.get_watermark_offsets(place, ANSWER_TIMEOUT_S)
-        if not earliest - 1 <= start <= end:  # the offset after a checkpoint is only a commit marker
+        # Allow one deleted offset: the one after a checkpoint holds only a commit marker.
+        if not earliest - 1 <= start <= end:
             raise LogError(
                 f"{self._topic}[{number}]@{start}, the group's next decision, is gone: it was archived, or this is "
                 "another log. Reset the group's offsets, and rebuild what it has derived"

@@ -1,12 +1,15 @@
-"""The loop that a gateway and a compensator share. It reads committed decisions and acts on the open dispatches.
+"""The consumer loop shared by the gateway and the compensator.
 
-The order of the steps keeps the promises of both:
+A *dispatch* is a command inside a decision: run this tool, or undo this call. It stays *open* until a later decision
+ends it, for example by fencing its epoch. Three tasks run concurrently: one reads decisions, one starts a handler for
+each open dispatch, and one saves the read positions to the subclass's journal.
 
-1. After a start and after each failed reading, the loop reads all committed decisions before it acts on a dispatch.
-2. When a dispatch has got its slot, the loop checks that it is still open. So it does not start a fenced call. If
-   the dispatch is not new, the reading may lag, so the loop first reads up to the end of the log.
-3. The loop first records that the decision about an answer was read. Then it moves the position where the next start
-   begins to read.
+Correctness depends on this ordering:
+
+1. After startup or a read failure, the reader catches up before any dispatch starts.
+2. Once a dispatch has a concurrency slot, it is checked again, so that a fenced call never starts. Unless the dispatch
+   is recent, the reader may be lagging, so the check first waits for it to reach the end of the log.
+3. The journal records that a reported outcome was decided before the saved position moves past that decision.
 """
 
 import asyncio
@@ -47,7 +50,7 @@ GRACE_MS = 30_000
 SAVE_EVERY_S = 1.0
 _STALE_MAX = 1_000
 _NEW_FOR_MS = 250
-"""A dispatch of this age shows by itself that the reading does not lag."""
+"""A dispatch younger than this proves that the reader is not lagging."""
 
 
 class DispatchLoop(ABC):
@@ -57,10 +60,11 @@ class DispatchLoop(ABC):
     """
 
     one_at_a_time_of_a_call = False
+    """Whether handlers for the same call must run sequentially."""
     skips_finished_calls = False
-    """Whether a start may leave out the older decisions about calls that are finished."""
+    """Whether startup may skip old decisions about finished calls."""
     answers_with: ClassVar[type[Event]]
-    """The type of event that answers a dispatch."""
+    """The event type that reports a dispatch's outcome."""
 
     def __init__(
         self,
@@ -78,92 +82,83 @@ class DispatchLoop(ABC):
         self._outage = outage_of(connection)
         self._open = OpenDispatches(wanted)
         self._queue: list[QueuedDispatch] = []
-        """A heap of the dispatches that wait for their time."""
+        """A heap of dispatches, ordered by earliest start time."""
         self._due = DueDispatches(concurrency, concurrency_per_tool)
         self._enqueued = 0
         self._timer: asyncio.TimerHandle | None = None
         """Wakes the loop when the first dispatch in the queue may start."""
         self._next_of_call: dict[str, QueuedDispatch] = {}
-        """call_id -> the next dispatch of a call whose function still runs."""
+        """call_id -> dispatch that waits for the call's running handler to finish."""
         self._running: dict[asyncio.Task[None], str] = {}
-        """The task of each running function -> its call_id."""
+        """Handler task -> call_id."""
         self._others: set[asyncio.Task[None]] = set()
-        """Tasks that `concurrency` does not limit, such as those that send an answer again."""
+        """Tasks exempt from `concurrency`, such as resends."""
         self._wake = asyncio.Event()
         """Set when a dispatch may be ready to start."""
         self._moved = asyncio.Event()
-        """Set when the positions have changed since they were saved."""
         self._stopping = asyncio.Event()
         self._changed = asyncio.Event()
-        """Set after each reading and each failure. See `_wait_until`."""
+        """Wakes `_wait_until` after each batch or failure."""
         self._last_calls: frozenset[str] | None = None
-        """If not None, only these calls are still started. Used before the end."""
+        """During shutdown, the only calls that may still start. None allows all."""
         self._caught_up = False
         self._barrier = ReadBarrier(reader_of(connection).committed_ends)
         self.has_skipped = False
-        """Whether the reading has left out older decisions, because of a journal or a snapshot."""
+        """Whether the reader skipped old decisions, by resuming from a journal or a snapshot."""
         self._grace_ms = GRACE_MS
         self._failure: BaseException | None = None
         self._failed = asyncio.Event()
         self._run_task: asyncio.Task[None] | None = None
         self._block_task: asyncio.Task[Any] | None = None
-        """The task with the `async with` block."""
+        """The task that runs the `async with` block."""
         self._leaving = False
         self._has_cancelled_block = False
         self._has_saved = True
-        """Whether the journal took the last positions."""
 
     # ---- for subclasses ---------------------------------------------------------------------------------------------
 
     @abstractmethod
     async def _begin(self) -> Mapping[int, int]:
-        """Open the journal.
-
-        Returns for each partition the offset where the reading begins. The default is its beginning.
-        """
+        """Return the offset to resume from, by partition. Omitted partitions are read from the beginning."""
 
     @abstractmethod
     async def _settle_earlier_starts(self) -> None:
-        """Called once, after all committed decisions were read and before a dispatch is started."""
+        """Handle work left by a previous process. Called once, after catching up and before any dispatch starts."""
 
     @abstractmethod
     async def _act_on(self, opened: OpenDispatch) -> None:
-        """Act on a dispatch until its answer is sent. The dispatch was open when this was called."""
+        """Execute a dispatch and report its outcome."""
 
     @abstractmethod
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Record where the next start begins to read."""
+        """Save the offsets to resume from after a restart."""
 
     @abstractmethod
     def _read_back(self, committed: CommittedDecision) -> None:
-        """Called for each decision. It may be about an answer of this client."""
+        """Called for every decision, including those on this client's own events."""
 
     @abstractmethod
     async def _end(self) -> None:
-        """Called at the end, when no function runs."""
+        """Release resources after the last handler has finished."""
 
     async def _finish_work(self) -> None:  # noqa: B027 - a gateway does nothing here
-        """Called after `stop`.
-
-        The work that must be done before the end is done here. It is cancelled when the grace is over.
-        """
+        """Finish required work after `stop`. Cancelled when the grace period expires."""
 
     def _log_remaining_work(self) -> None:  # noqa: B027 - a gateway answers the rest after a restart
-        """Log the work that is left at an end without an error."""
+        """Log unfinished work after a clean shutdown."""
 
     def _wait_s(self, opened: OpenDispatch) -> float:
-        """How long the dispatch must wait before its start, in seconds."""
         return 0.0
 
     def _needs_finished_calls(self) -> bool:
-        """Whether this start must read every decision after its positions, in spite of `skips_finished_calls`."""
+        """Whether this startup must read every decision after the saved positions, despite `skips_finished_calls`."""
         return False
 
     def _tool_prefix(self) -> str:
-        """The beginning of the names of all tools whose decisions this loop needs."""
+        """Return the name prefix of the relevant tools. Decisions about other tools may be skipped."""
         return ""
 
-    # ---- start and end ------------------------------------------------------------------------------------------
+    # ---- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         self._run_task = asyncio.get_running_loop().create_task(self.run())
@@ -181,7 +176,7 @@ class DispatchLoop(ABC):
         await self._run_task
 
     def _cancel_block(self, run_task: "asyncio.Task[None]") -> None:
-        """Cancel the `async with` block if the loop has failed. Otherwise the block would go on without it."""
+        """Cancel the `async with` block if the loop failed, so that the failure does not go unnoticed."""
         if run_task.cancelled() or run_task.exception() is None or self._leaving:
             return
         if self._block_task is not None and not self._block_task.done():
@@ -193,25 +188,24 @@ class DispatchLoop(ABC):
         return [task for task in (self._run_task, *self._running, *self._others) if task is not None]
 
     def stop(self, grace_ms: int = GRACE_MS) -> None:
-        """Stop the loop; then `run` returns. Functions that still run after `grace_ms` are cancelled.
+        """Request a shutdown, after which `run` returns. Functions still running after `grace_ms` are cancelled.
 
-        A gateway starts no more tools. A compensator first undoes the calls that are given up.
+        A gateway starts no more tools. A compensator first undoes the calls aborted so far.
         """
         self._grace_ms = grace_ms
         self._stopping.set()
 
     async def run(self) -> None:
-        """Act on dispatches until `stop` is called. This works once for each object.
+        """Handle dispatches until `stop` is called, waiting out cluster outages. Call this once per instance.
 
-        If the cluster does not answer, the loop waits for it. Raises:
-
-        - UsageError if a topic is missing or may not be used
-        - MisplacedError in another process or event loop than the connection's
-        - LogError if the log contradicts itself
+        Raises:
+        - UsageError if a topic is missing or access is denied
+        - MisplacedError outside the connection's process or event loop
+        - LogError if the log is inconsistent
         - FencedError if another process has taken over the name
-        - the errors of the journal
+        - any journal error
 
-        If this is cancelled, the running functions are cancelled too, as in a crash.
+        Cancellation also cancels the running functions, which is equivalent to a crash.
         """
         home = home_of(self._connection)
         if home is not None:
@@ -245,7 +239,6 @@ class DispatchLoop(ABC):
         self._log_remaining_work()
 
     async def _wait_for_any(self, *events: asyncio.Event) -> None:
-        """Wait until one of the events is set."""
         waits = [asyncio.ensure_future(event.wait()) for event in events]
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -260,7 +253,7 @@ class DispatchLoop(ABC):
             await self._changed.wait()
 
     async def _wait_for_running(self, until_s: float) -> None:
-        """Wait until no function and no other task runs, the loop has failed, or the loop's clock shows `until_s`."""
+        """Wait for handlers and background tasks, until the deadline or a failure."""
         loop = asyncio.get_running_loop()
         while running := [*self._running, *self._others]:
             if loop.time() >= until_s or self._failure is not None:
@@ -268,13 +261,13 @@ class DispatchLoop(ABC):
             await asyncio.wait(running, timeout=until_s - loop.time())
 
     def _spawned(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Start a task whose error ends the whole loop."""
+        """Start a task whose failure stops the whole loop."""
         task = asyncio.get_running_loop().create_task(work)
         task.add_done_callback(self._note_failure)
         return task
 
     def _note_failure(self, task: "asyncio.Task[None]") -> None:
-        """If a task has ended with an error, keep the first such error and wake `run`, which raises it."""
+        """Store the first task error and wake `run`, which raises it."""
         if not task.cancelled() and task.exception() is not None:
             self._failure = self._failure or task.exception()
             if isinstance(self._failure, Exception):  # KeyboardInterrupt and SystemExit need no log line
@@ -284,7 +277,6 @@ class DispatchLoop(ABC):
             self._changed.set()
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Run a task beside the functions, which `concurrency` limits."""
         task = self._spawned(work)
         self._others.add(task)
         task.add_done_callback(self._others.discard)
@@ -293,7 +285,7 @@ class DispatchLoop(ABC):
     # ---- reading --------------------------------------------------------------------------------------------------
 
     async def _read(self, positions: dict[int, int]) -> None:
-        """Read decisions without end. After an error of the cluster, read on from `positions`, which move along."""
+        """Read decisions forever. `positions` is updated in place, so reading resumes there after an error."""
         pauses = pauses_s()
         is_first = True
         while True:
@@ -326,15 +318,15 @@ class DispatchLoop(ABC):
 
     @property
     def is_caught_up(self) -> bool:
-        """Whether the present reading has passed the end that the log had when it began."""
+        """Whether the reader has reached the end of the log as of its last (re)start."""
         return self._caught_up
 
     async def until_current(self) -> None:
-        """Wait until all decisions that are committed now are read. Raises ClusterError if the log does not answer."""
+        """Wait until all decisions committed so far are read. Raises ClusterError if the log is unavailable."""
         await self._barrier.wait()
 
     async def _skip_archived(self, positions: dict[int, int]) -> bool:
-        """Move the positions past archived decisions, which have no open dispatch. Returns whether one has moved."""
+        """Advance past archived decisions, which have no open dispatches. Return whether any position moved."""
         begins = await retry(reader_of(self._connection).archived_to)
         moved = {number: begin for number, begin in begins.items() if positions.get(number, 0) < begin}
         self._open.drop_before(moved)
@@ -342,7 +334,7 @@ class DispatchLoop(ABC):
         return bool(moved)
 
     async def _take_in_slices(self, batch: Batch) -> None:
-        """Take a batch. During a catch-up no dispatch starts, so other tasks may run in the middle of it."""
+        """Apply a batch. While catching up, yield to other tasks between chunks: no dispatch can start then."""
         if self._caught_up:
             self._take_decisions(batch.decisions)
         else:
@@ -355,7 +347,7 @@ class DispatchLoop(ABC):
             self._read_back(committed)
 
     def _take(self, batch: Batch) -> None:
-        """Move the positions past a batch whose decisions are taken, and wake the tasks that wait for news."""
+        """Advance the positions past the batch, and wake the waiting tasks."""
         self._open.read_up_to(batch.next_offsets)
         self._barrier.advance(batch)
         if self._open.has_fresh or self._queue or batch.caught_up != self._caught_up:
@@ -365,16 +357,16 @@ class DispatchLoop(ABC):
             self._moved.set()
         self._changed.set()
 
-    # ---- starting -------------------------------------------------------------------------------------------------
+    # ---- scheduling --------------------------------------------------------------------------------------------------
 
     async def _start_ready(self) -> None:
-        """Start each open dispatch when it is due and a slot is free. Nothing starts while the reading is behind."""
+        """Start each open dispatch when it is due and a slot is free, but only while the reader is caught up."""
         while not self._caught_up:
             await self._sleep_until_woken()
         await self._settle_earlier_starts()
         while True:
             if self._caught_up:
-                # The right to write may have been taken away. Without it, a new answer could not be sent.
+                # Write permission may have been revoked. Start nothing whose outcome could not be reported.
                 await retry(lambda: require_right_to_write(self._connection, self.answers_with))
                 self._enqueue_fresh()
                 self._collect_due()
@@ -383,12 +375,11 @@ class DispatchLoop(ABC):
             await self._sleep_until_woken()
 
     async def _sleep_until_woken(self) -> None:
-        """Wait until a dispatch may be ready to start."""
         await self._wake.wait()
         self._wake.clear()
 
     def _enqueue_fresh(self) -> None:
-        """Queue the dispatches that have opened since the last time. Drop the ended ones, if there are many."""
+        """Queue newly opened dispatches, and compact the queues once most of their entries are stale."""
         for opened in self._open.take_fresh():
             self._enqueue(opened)
         if len(self._queue) + len(self._due) > 2 * len(self._open) + _STALE_MAX:
@@ -400,13 +391,12 @@ class DispatchLoop(ABC):
         return self._open.under_token(queued.call_id, queued.token) is not None
 
     def _enqueue(self, opened: OpenDispatch) -> None:
-        """Put a dispatch into the queue, behind the pause that `_wait_s` asks for."""
         self._enqueued += 1
         not_before_s = asyncio.get_running_loop().time() + self._wait_s(opened)
         heappush(self._queue, QueuedDispatch(not_before_s, self._enqueued, opened.call_id, opened.token, opened.tool))
 
     def _collect_due(self) -> None:
-        """Let the dispatches whose time has come wait for a slot, and set the timer for the next."""
+        """Move dispatches whose delay has elapsed to `_due`, and set the timer for the next one."""
         now_s = asyncio.get_running_loop().time()
         while self._queue and self._queue[0].not_before_s <= now_s:
             self._due.add(heappop(self._queue))
@@ -414,7 +404,7 @@ class DispatchLoop(ABC):
             self._wake_at(self._queue[0].not_before_s)
 
     def _pop_due(self) -> OpenDispatch | None:
-        """Take the next dispatch that may start now out of the queue."""
+        """Pop the next dispatch that can start now."""
         while (queued := self._due.pop()) is not None:
             opened = self._open.under_token(queued.call_id, queued.token)
             if opened is None or (self._last_calls is not None and queued.call_id not in self._last_calls):
@@ -426,7 +416,7 @@ class DispatchLoop(ABC):
         return None
 
     def _start_only(self, call_ids: frozenset[str] | None) -> None:
-        """Start only these calls from now on, or all if that is None. Start the waiting ones without a pause."""
+        """Clear the delays of queued dispatches, and from now on start only `call_ids` (None allows all)."""
         self._last_calls = call_ids
         self._enqueue_fresh()
         self._queue = [queued._replace(not_before_s=0.0) for queued in self._queue]
@@ -434,7 +424,7 @@ class DispatchLoop(ABC):
         self._wake.set()
 
     def _start_calls_of(self, tool: str) -> None:
-        """Start the open dispatches of a tool that had no function until now."""
+        """Requeue the open dispatches of a tool whose function has just been registered."""
         self._enqueue_fresh()
         waiting = {queued.call_id for queued in (*self._queue, *self._due)}
         waiting.update(self._next_of_call, self._running.values())
@@ -444,13 +434,11 @@ class DispatchLoop(ABC):
         self._wake.set()
 
     def _wake_at(self, when_s: float) -> None:
-        """Set the one timer, which wakes the loop at this time of the loop's clock."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_at(when_s, self._wake.set)
 
     def _start(self, opened: OpenDispatch) -> None:
-        """Act on a dispatch in a task, which takes one of the `concurrency` slots."""
         task = self._spawned(self._act_if_open(opened))
         self._running[task] = opened.call_id
         self._due.take_slot(opened.tool)
@@ -464,7 +452,7 @@ class DispatchLoop(ABC):
         await self._act_on(opened)
 
     def _free_slot(self, tool: str, task: "asyncio.Task[None]") -> None:
-        """A function has ended. Queue the next dispatch of its call, if one has waited for it."""
+        """Release a finished handler's slot, and requeue its call's deferred dispatch, if any."""
         self._due.free_slot(tool)
         call_id = self._running.pop(task)
         queued = self._next_of_call.pop(call_id, None)
@@ -474,7 +462,7 @@ class DispatchLoop(ABC):
             self._wake.set()
 
     async def _dispatch(self, opened: OpenDispatch) -> Dispatch:
-        """The dispatch with its bodies. Large bodies are read again from the log."""
+        """Return the full dispatch, refetching it from the log if its arguments and evidence are not cached."""
         dispatch = self._open.take_bodies(opened)
         if dispatch is None:
             committed = await retry(lambda: self._connection.decision(opened.partition, opened.seq))
@@ -484,10 +472,9 @@ class DispatchLoop(ABC):
         return dispatch
 
     def _deadline_s(self, opened: OpenDispatch) -> float:
-        """The deadline of a dispatch on the event loop's clock.
+        """Return the dispatch's deadline on the event loop's clock.
 
-        The time since the decision is the difference of this machine's clock and the broker's, so it is kept between 0
-        and the timeout.
+        The elapsed time compares the local clock with the broker's, so it is clamped against clock skew.
         """
         passed_ms = min(max(self._connection.now_ms() - opened.decided_at_ms, 0), opened.timeout_ms)
         return asyncio.get_running_loop().time() + (opened.timeout_ms - passed_ms) / 1000
@@ -495,7 +482,7 @@ class DispatchLoop(ABC):
     # ---- saving ---------------------------------------------------------------------------------------------------
 
     async def _save_as_it_moves(self) -> None:
-        """Save the positions after they have moved, at most once in SAVE_EVERY_S. A failed save is retried."""
+        """Save changed positions at most once per SAVE_INTERVAL_S, retrying on failure."""
         while True:
             await self._moved.wait()
             await asyncio.sleep(SAVE_EVERY_S)
@@ -504,7 +491,7 @@ class DispatchLoop(ABC):
                 self._moved.set()
 
     async def _try_to_save(self) -> bool:
-        """Save the positions, and return whether that worked. If not, the next start reads more decisions again."""
+        """Return whether the positions were saved. A failure only means more rereading after a restart."""
         try:
             await self._save(self._open.positions())
         except (JournalError, ClusterError) as error:

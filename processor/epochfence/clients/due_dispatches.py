@@ -1,6 +1,7 @@
-"""Shares the slots of a gateway or a compensator among its tools.
+"""Share the concurrency slots of a gateway or compensator fairly among its tools.
 
-A free slot goes to the tool that runs the fewest functions. The dispatches of one tool start in their order.
+`DispatchLoop` queues dispatches (commands to run a tool or an undo) here once their start delay has elapsed. A free
+slot goes to the tool with the fewest running functions. Each tool's queue is FIFO.
 """
 
 import math
@@ -13,11 +14,11 @@ from epochfence.errors import UsageError
 
 _SHARED_SLOTS = 64
 _RESERVED_SLOTS = 8
-"""If the user sets no limit, a tool may run this many functions although the shared slots are taken."""
+"""With the default limits, each tool is guaranteed this many slots even when the shared ones are full."""
 
 
 class QueuedDispatch(NamedTuple):
-    """An open dispatch that may start at `not_before_s` on the loop's clock. `number` orders equal times."""
+    """An open dispatch that may start at `not_before_s` on the event loop's clock. `sequence` breaks ties."""
 
     not_before_s: float
     number: int
@@ -47,7 +48,6 @@ class DueDispatches:
         return (queued for queue in self._queues.values() for queued in queue)
 
     def add(self, queued: QueuedDispatch) -> None:
-        """Put a dispatch behind the others of its tool."""
         self._queues.setdefault(queued.tool, deque()).append(queued)
 
     def keep_only(self, is_open: Callable[[QueuedDispatch], bool]) -> None:
@@ -58,7 +58,7 @@ class DueDispatches:
             self.add(queued)
 
     def pop(self) -> QueuedDispatch | None:
-        """Take out the next dispatch for which a slot is free."""
+        """Pop the next dispatch for which a slot is free, or return None."""
         tool = min(self._queues, key=lambda tool: (self._running[tool], self._queues[tool][0]), default=None)
         if tool is None or not self._has_slot_for(tool):
             return None
@@ -72,11 +72,9 @@ class DueDispatches:
         return running < self._reserved or (running < self._per_tool and self._running.total() < self._total)
 
     def take_slot(self, tool: str) -> None:
-        """Count a function that starts."""
         self._running[tool] += 1
 
     def free_slot(self, tool: str) -> None:
-        """Count a function that has ended."""
         self._running[tool] -= 1
         if not self._running[tool]:
             del self._running[tool]

@@ -1,15 +1,14 @@
-"""Planners and read-only views as Faust agents. Needs `epochfence[faust]`.
+"""Faust topics for sending events and reading the processor's decisions. Requires `epochfence[faust]`.
 
-A planner sends its events to `event_topic`. A view reads `decisions_topic`. These topics enforce what the protocol
-needs, whatever the settings of the app say:
+Send to `event_topic`, and consume `decisions_topic`. Regardless of the app's settings, they ensure that:
 
-- They read only committed records.
-- Faust never creates a topic.
-- A record that cannot be decoded is not skipped.
-- The app commits the decisions that it has finished, and no others.
-- The partitioner must be murmur2.
+- only committed records are read;
+- Faust never creates the topics;
+- undecodable records are never skipped;
+- offsets are committed only for fully processed decisions;
+- the partitioner is murmur2.
 
-docs/clients/decisions.md says why Faust cannot run the processor.
+docs/clients/decisions.md explains why the processor itself cannot run on Faust.
 
 Example:
 
@@ -74,13 +73,13 @@ _ASK_AGAIN_S = 1.0
 
 
 def event_topic(app: faust.App, event_type: type[Sent], settings: Settings | None = None) -> "EventTopic":
-    """The input topic for this type of event. Send with `await topic.send(value=event)`.
+    """Return the input topic for an event type. Send with `await topic.send(value=event)`.
 
-    The key and the partition come from the event. A Result or a Compensation answers a dispatch, so for these two the
-    app must be exactly-once, as in `acting_on_dispatches`.
+    The key and partition are derived from the event. Result and Compensation report the outcome of a dispatch, so they
+    require an exactly-once app, as in `acting_on_dispatches`.
 
-    `settings`: by default those of `load_settings()`. Only the topic prefix and `[kafka]` are used. The brokers are the
-    app's. Raises UsageError if the app has another partitioner or another driver than aiokafka.
+    `settings` defaults to `load_settings()`. Only its topic prefix and `[kafka]` are used; the brokers come from the
+    app. Raises UsageError if the app has a custom partitioner or does not use aiokafka.
     """
     if event_type not in TOPIC_OF_EVENT:
         raise UsageError(
@@ -99,17 +98,16 @@ def decisions_topic(app: faust.App, settings: Settings | None = None) -> "Decisi
 
 
 def acting_on_dispatches(app: faust.App, settings: Settings | None = None) -> "DecisionsTopic":
-    """The decision topic, for an agent that acts on dispatches.
+    """Return the decision topic for an agent that executes dispatches (commands to run a tool or an undo).
 
-    Raises UsageError if the app's `processing_guarantee` is not `exactly_once`, and the errors of `decisions_topic`.
-    This check prevents one mistake. It does not replace a gateway: docs/clients/decisions.md lists the
-    promises that are missing.
+    Like `decisions_topic`, but raises UsageError unless the app's `processing_guarantee` is `exactly_once`. This does
+    not replace a gateway: docs/clients/decisions.md lists the missing guarantees.
     """
     return DecisionsTopic(app, settings=settings or load_settings(), acts=True)
 
 
 class _FencedTopic(faust.Topic):
-    """A topic of the protocol. It is checked before its first use, and Faust never creates it."""
+    """Base class for epochfence topics, which are validated before first use and never created by Faust."""
 
     def __init__(self, app: Any, *, settings: Settings, name: str = "", acts: bool = False, **kwargs: Any) -> None:
         _refuse_other_drivers(app)
@@ -118,14 +116,12 @@ class _FencedTopic(faust.Topic):
         self._acts = acts
         self._is_there = False
         self._partition_count: int | None = None
-        # Faust calls `declare` for internal topics before it subscribes. Here `declare` only checks that the topic
-        # exists.
+        # Marking the topic internal makes Faust call `declare` before it subscribes.
         kwargs |= {"topics": [topic_name(settings.topic_prefix, name)], "internal": True, "pattern": None}
         super().__init__(app, **kwargs)
         self._refuse_what_does_not_fit()
 
     def _refuse_what_does_not_fit(self) -> None:
-        """Raise UsageError if the app has another partitioner, or acts on dispatches without exactly_once."""
         conf: Any = self.app.conf
         if conf.producer_partitioner is not None:
             raise UsageError(
@@ -145,10 +141,10 @@ class _FencedTopic(faust.Topic):
         raise UsageError(f"{self} belongs to the protocol: no topic can be derived from it")
 
     async def declare(self) -> None:
-        """Check once that the topic exists. Raises UsageError if it does not, and ClusterError.
+        """Check once that the topic exists. Raises UsageError if it is missing, or ClusterError.
 
-        If a client asks a broker for a missing topic, the broker may create it with its default partitions. The request
-        here creates none, and it comes before Faust's.
+        This must precede Faust's own metadata request, which could make the broker auto-create the topic with its
+        default partition count.
         """
         if self._is_there:
             return
@@ -157,9 +153,10 @@ class _FencedTopic(faust.Topic):
         self._is_there = True
 
     def _require_topic(self) -> None:
-        """Ask the cluster for the topic and the pinned count. This blocks. Raises UsageError if it is missing."""
+        """Verify the topic and fetch the log's pinned partition count. Blocking."""
         topic = self.get_topic_name()
-        admin = self._admin()  # held until it has answered, because an admin client without a reference closes
+        # Hold a reference until the response arrives: an admin client closes when it is garbage-collected.
+        admin = self._admin()
         futures = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)
         if failed_with(futures[topic], KafkaError.UNKNOWN_TOPIC_OR_PART):
             raise UsageError(f"topics are missing: {topic}. `epochfence topics apply` makes them")
@@ -168,7 +165,6 @@ class _FencedTopic(faust.Topic):
         self._partition_count = sender_partition_count(self.settings, self._bootstrap(), admin, counts)
 
     def _bootstrap(self) -> str:
-        """The app's brokers, as `host:port` with commas between them."""
         transport: Any = self.app.transport
         return ",".join(f"{url.host}:{url.port or transport.default_port}" for url in transport.url)
 
@@ -196,9 +192,9 @@ class EventTopic(_FencedTopic):
     def as_future_message(
         self, key: Any = None, value: Any = None, partition: int | None = None, *args: Any, **kwargs: Any
     ) -> FutureMessage:
-        """The message for an event. All ways of sending use this method.
+        """Encode an event as a message. All of Faust's send methods go through here.
 
-        Raises UsageError if the value is not an event of this topic, or if a key or partition is given.
+        Raises UsageError if the value is not this topic's event type, or if a key or partition is given.
         """
         if not isinstance(value, self.event_type):
             raise UsageError(f"{self} takes a {self.event_type.__name__}, not a {type(value).__name__}")
@@ -208,7 +204,7 @@ class EventTopic(_FencedTopic):
         return super().as_future_message(call_key, encode_event(value), None, *args, **kwargs)
 
     async def publish_message(self, fut: FutureMessage, wait: bool = False) -> Any:
-        """Send to the partition that the pinned count gives. Raises UsageError if the topic is missing."""
+        """Send the message, partitioned by the pinned partition count. Raises UsageError if the topic is missing."""
         await self.declare()
         if self._partition_count is not None:
             partition = partition_of(cast(bytes, fut.message.key), self._partition_count)
@@ -216,8 +212,10 @@ class EventTopic(_FencedTopic):
         return await super().publish_message(fut, wait)
 
     async def _get_producer(self) -> Any:
-        """Faust's transaction manager passes the records of a topic that its consumer does not know to the plain
-        producer, but without their partition. So these records go there directly."""
+        """Bypass Faust's transaction manager for topics unknown to the consumer.
+
+        It would forward their records to the non-transactional producer anyway, but drop the explicit partition.
+        """
         producer = await super()._get_producer()
         if self.app.in_transaction and self.app.consumer.key_partition(self.get_topic_name(), b"") is None:
             return self.app.producer
@@ -243,7 +241,7 @@ class DecisionsTopic(_FencedTopic):
         raise UsageError(f"only the processor writes to {self}")
 
     async def _decode_committed(self, message: Message, *, propagate: bool = False) -> EventT[Any]:
-        """The decision in a record. Raises LogError if it cannot be decoded. Then the worker stops."""
+        """Decode a decision. An undecodable record raises LogError, which stops the worker."""
         if not isinstance(self.app.consumer, _CommittedConsumer):
             raise UsageError(f"the app's consumer was replaced, and could read uncommitted records of {self}")
         timestamp_ms = round(message.timestamp * 1000)
@@ -252,14 +250,11 @@ class DecisionsTopic(_FencedTopic):
         return self.app.create_event(message.key, committed, message.headers, message)
 
     async def glance(self, record: Any) -> Glance:
-        """The part of a decision that says whether it counts. Raises DecodeError if the record holds no decision."""
+        """Decode only the fields needed to check a decision's seal. Raises DecodeError for any other record."""
         return await self._decoded(record, lambda decoder: decoder.glance(record.value))
 
     async def _decoded(self, record: Any, decode: Callable[[OutputDecoder], Value]) -> Value:
-        """Decode a record, also one of another version.
-
-        If its schema cannot be looked up at the moment, wait for it.
-        """
+        """Call `decode` with a decoder for the record's schema, retrying while the schema cannot be fetched."""
         if (record.value or b"")[:FRAME_BYTES] == frame("decision"):
             return decode(self._own)
         while True:
@@ -270,7 +265,7 @@ class DecisionsTopic(_FencedTopic):
                 await asyncio.sleep(_ASK_AGAIN_S)
 
     def _look_up_and_decode(self, decode: Callable[[OutputDecoder], Value]) -> Value:
-        """Decode a record of another version, with its writer's schema from the cluster. This blocks."""
+        """Decode a record written by another release, fetching its schema from the cluster. Blocking."""
         if self._lookup is None or self._others is None:
             self._lookup = TopicSchemaLookup(self.settings, self._bootstrap(), self._admin())
             self._others = OutputDecoder(self._lookup)
@@ -278,7 +273,7 @@ class DecisionsTopic(_FencedTopic):
         return decode(self._others)
 
 
-# ---- reading what is committed --------------------------------------------------------------------------------------
+# ---- overrides of Faust's consumer -----------------------------------------------------------------------------------
 
 
 class _CommittedThread(driver.AIOKafkaConsumerThread):
@@ -304,7 +299,7 @@ class _CommittedThread(driver.AIOKafkaConsumerThread):
         return created
 
     async def _fetch_records(self, consumer: Any, *args: Any, **kwargs: Any) -> Any:
-        """Fetch as Faust does, and note the positions that belong to these records."""
+        """Fetch, and record the consumer's positions as of this fetch."""
         records = await super()._fetch_records(consumer, *args, **kwargs)
         states = {
             place: consumer._subscription.subscription.assignment.state_value(place) for place in consumer.assignment()
@@ -313,11 +308,11 @@ class _CommittedThread(driver.AIOKafkaConsumerThread):
         return records
 
     async def _highwaters(self, partitions: Any) -> Any:
-        """Ask the broker. With exactly_once Faust uses the end of its last fetch, and so restores too little."""
+        """Query the broker. With exactly_once, Faust uses stale offsets from its last fetch and restores too little."""
         return await self._ensure_consumer().end_offsets(partitions)
 
     async def commit(self, offsets: Any) -> bool:
-        """Commit as Faust does. After a crash this thread ends, and Faust would wait for its answer for ever."""
+        """Commit, but stop waiting if this thread crashes. Faust would wait forever."""
         committing = asyncio.ensure_future(super().commit(offsets))
         try:
             while True:
@@ -329,10 +324,10 @@ class _CommittedThread(driver.AIOKafkaConsumerThread):
 
 
 def _shorten_timeouts(client: Any) -> None:
-    """Make an aiokafka client give up on a frozen broker as soon as our other clients do.
+    """Make an aiokafka client time out on an unresponsive broker as quickly as epochfence's other clients.
 
-    aiokafka has one timeout for all requests, and a JoinGroup may take as long as a rebalance. So the connection to
-    the group coordinator keeps the app's timeout.
+    aiokafka has one timeout for all requests, but a JoinGroup can take as long as a rebalance, so the group
+    coordinator's connection keeps the app's timeout.
     """
     coordinator_timeout_ms = client._request_timeout_ms
     connect = client._get_conn
@@ -349,9 +344,10 @@ def _shorten_timeouts(client: Any) -> None:
 
 
 class _CommittedConsumer(driver.Consumer):
-    """Gives out decisions when a checkpoint seals them, and commits those that are finished (faust_progress.py).
+    """Delivers only sealed decisions, and commits only acknowledged ones (see faust_progress.py).
 
-    The app's other topics keep Faust's own bookkeeping.
+    A decision is *sealed* once the checkpoint that ends its transaction has been read. The app's other topics keep
+    Faust's own offset tracking.
     """
 
     _thread: _CommittedThread
@@ -359,7 +355,7 @@ class _CommittedConsumer(driver.Consumer):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._progress: dict[Any, PartitionProgress[Any]] = {}
-        """A partition of decisions is here from Faust's seek after an assignment until it is revoked."""
+        """By decisions partition. An entry lasts from Faust's seek after assignment until revocation."""
         self._fetch_lock = asyncio.Lock()
         """Another thread fetches. Without the lock, records from before a seek could arrive after it."""
 
@@ -367,14 +363,13 @@ class _CommittedConsumer(driver.Consumer):
         return _CommittedThread(self, loop=self.loop, beacon=self.beacon)
 
     def _find_topic(self, place: Any) -> DecisionsTopic | None:
-        """The topic of this partition if it holds decisions."""
         transport: Any = self.transport
         return cast(DecisionsTopic | None, transport.decision_topics.get(place.topic))
 
     # ---- rebalances and seeks ---------------------------------------------------------------------------------------
 
     async def on_partitions_revoked(self, revoked: Any) -> None:
-        """Faust forgets its acknowledgements before it commits for the last time, so they are collected first."""
+        """Collect acknowledgements first, because Faust discards them before its final commit."""
         self._collect_acks()
         if self.app.should_stop and self.app.conf.stream_wait_empty:
             await self.wait_empty()  # a worker that is stopping would give its partitions up without a commit
@@ -382,7 +377,7 @@ class _CommittedConsumer(driver.Consumer):
         self._progress.clear()
 
     async def on_partitions_assigned(self, assigned: Any, generation_id: int = 0) -> None:
-        """Begin afresh, because another worker may have had the partitions."""
+        """Reset the progress, because another worker may have consumed the partitions meanwhile."""
         self._progress.clear()
         if self.in_transaction:
             await self._stop_standby_producers(assigned)
@@ -405,7 +400,7 @@ class _CommittedConsumer(driver.Consumer):
             return committed
 
     async def _resume(self, place: Any, committed: int | None, earliest: int) -> None:
-        """Seek far enough back that the seal sees the checkpoint before the first wanted decision."""
+        """Seek far enough back to read the checkpoint that precedes the first decision to deliver."""
         progress = self._progress.get(place)
         if progress is None:
             if committed is not None:
@@ -419,12 +414,12 @@ class _CommittedConsumer(driver.Consumer):
         await super().seek_wait({place: look_back_from(progress.position, earliest)})
 
     async def seek(self, partition: Any, offset: int) -> None:
-        """Read from another offset. The decisions that the app skips do not count as lost."""
+        """Seek, without reporting the skipped decisions as missing."""
         async with self._seeking({partition: offset}):
             await super().seek(partition, offset)
 
     async def seek_wait(self, partitions: Any) -> None:
-        """The same for several partitions."""
+        """Like `seek`, for several partitions."""
         async with self._seeking(partitions):
             await super().seek_wait(partitions)
 
@@ -448,7 +443,7 @@ class _CommittedConsumer(driver.Consumer):
                 # While the worker stops or rebalances, its last transaction may have ended already.
                 if self.flow_active:
                     progress.pass_markers(self._thread.fetched_to.get(place, 0))
-                # Faust drops the rest of a batch if the app pauses its partition. So that rest is offered again.
+                # Faust drops the remainder of a batch when the app pauses the partition, so offer it again.
                 if progress.undelivered and place in active_partitions:
                     records[place] = list(progress.undelivered)
                     self._read_offset[place] = None  # or Faust would drop what it has seen before a seek
@@ -479,7 +474,7 @@ class _CommittedConsumer(driver.Consumer):
     # ---- committing -------------------------------------------------------------------------------------------------
 
     def _collect_acks(self) -> None:
-        """Move Faust's acknowledgements of decisions into their progress."""
+        """Move Faust's acknowledgements of decisions into `_progress`."""
         if self.app.agents.should_stop:
             return  # Faust also acknowledges the record of a handler that it cancels
         for place, progress in self._progress.items():
@@ -493,7 +488,7 @@ class _CommittedConsumer(driver.Consumer):
         super().stop_flow()
 
     async def _wait_for_ack(self, timeout: float) -> None:
-        """A shutdown must not wait for a batch whose loop has ended."""
+        """At shutdown, first acknowledge batches whose `async for` loop has exited, or the wait would hang."""
         if self.app.should_stop and not self.flow_active:
             transport: Any = self.transport
             await transport.open_batches.close_abandoned()
@@ -510,13 +505,13 @@ class _CommittedConsumer(driver.Consumer):
         return None if progress is None else progress.take_offset_to_commit()
 
     async def _commit_offsets(self, offsets: Any, start_new_transaction: bool = True) -> bool:
-        """Events are sent outside of Faust's transactions, and must be delivered before their cause is committed."""
+        """Flush first: events bypass Faust's transactions, and must be stored before their input is committed."""
         if self.in_transaction:
             await self.app.producer.flush()
         return await super()._commit_offsets(offsets, start_new_transaction)
 
     async def commit_and_end_transactions(self) -> None:
-        """The last commit before a rebalance or the end. Faust would skip it if a periodic one is running."""
+        """Wait for any periodic commit, or Faust would skip this final one before a rebalance or shutdown."""
         while self._commit_fut is not None:
             await asyncio.wait([self._commit_fut])
         await super().commit_and_end_transactions()
@@ -535,6 +530,5 @@ def _read_committed(app: faust.App) -> None:
 
 
 def _refuse_other_drivers(app: faust.App) -> None:
-    """Raise UsageError unless the app uses Faust's driver for aiokafka."""
     if not isinstance(app.transport, driver.Transport):
         raise UsageError(f"the app's broker must begin with kafka:// (aiokafka), not {app.transport.url[0].scheme}://")

@@ -1,12 +1,12 @@
-"""Keeps the batches of a Faust stream open while its agent restarts.
+"""Keep a Faust stream's batch generator alive while its agent restarts.
 
 Without this, an exception in `async for batch in stream.take(...)` loses records:
 
 1. The loop drops its generator, and Python closes it.
-2. The generator removes its buffer from the stream, and turns automatic acknowledgements on again.
-3. A background task still reads the stream. It acknowledges every queued record, and nobody has seen them.
+2. The generator detaches its buffer from the stream and re-enables automatic acknowledgements.
+3. A background task keeps reading the stream, and acknowledges queued records that no agent has processed.
 
-So the generator belongs to the stream, and the restarted agent continues it.
+The generator is therefore retained per stream, and the restarted agent resumes it.
 """
 
 import weakref
@@ -18,7 +18,7 @@ _BATCH_METHODS = ("take", "take_events", "take_with_timestamp", "noack_take")
 
 
 class _Reader(AsyncGenerator[Any, None]):
-    """One loop's handle on a generator. Dropping the handle does not close the generator."""
+    """A proxy for one `async for` loop. Dropping it does not close the underlying generator."""
 
     def __init__(self, batches: AsyncGenerator[Any, None]) -> None:
         self._batches = batches
@@ -38,14 +38,14 @@ class _Entry(NamedTuple):
 
 
 class OpenBatches:
-    """The batch generators of an app's streams that read a topic of `topic_class`."""
+    """Retains the batch generators of streams that read a topic of type `topic_class`."""
 
     def __init__(self, topic_class: type) -> None:
         self._topic_class = topic_class
         self._by_stream: dict[Any, _Entry] = {}
 
     def extend(self, stream_class: type) -> type:
-        """Create a subclass of the app's stream class whose batches are kept here."""
+        """Return a subclass of `stream_class` whose batch methods reuse retained generators."""
         methods = {name: self._wrap(getattr(stream_class, name)) for name in _BATCH_METHODS}
         return type(stream_class.__name__, (stream_class,), methods)
 
@@ -53,6 +53,7 @@ class OpenBatches:
         def take(stream: Any, *args: Any, **kwargs: Any) -> Any:
             if not isinstance(stream.channel, self._topic_class):
                 return method(stream, *args, **kwargs)
+            # Evict finished generators, whose `ag_frame` is None.
             self._by_stream = {root: entry for root, entry in self._by_stream.items() if entry.batches.ag_frame}
             root = stream.get_root_stream()  # `filter` derives a new stream at each restart
             call = (method, args, kwargs)
@@ -65,7 +66,7 @@ class OpenBatches:
         return take
 
     async def close_abandoned(self) -> None:
-        """Acknowledge the last batch of each loop that has ended. Call it only when no more records are delivered."""
+        """Close generators whose loops have exited, acknowledging their last batch. Delivery must have stopped."""
         for entry in list(self._by_stream.values()):
             if entry.reader() is None:
                 await entry.batches.aclose()

@@ -1,8 +1,11 @@
-"""Decides which records of one partition of `decisions` a Faust app gets, and which offset it may commit.
+"""Track delivery and the committable offset of one `decisions` partition for a Faust app.
 
-Faust commits a run of consecutive acknowledged offsets. But an agent never sees commit markers, aborted records and
-void decisions, and Faust guesses at these gaps. It may stop committing, or commit a record that is still in progress.
-So the rule here counts only the decisions that were given out: commit up to the first one that is not finished.
+A decision is delivered only once it is *sealed*, that is, followed by the checkpoint that ends its transaction. One
+that never gets its checkpoint is *void*.
+
+Faust commits runs of consecutive acknowledged offsets. Commit markers, aborted records and void decisions leave gaps,
+at which Faust may stop committing, or commit a record that is still being processed. This tracker instead considers
+only sealed decisions, and commits up to the first unacknowledged one.
 """
 
 from collections import deque
@@ -22,13 +25,13 @@ Record = TypeVar("Record", bound=_HasOffset)
 
 
 class PartitionProgress(Generic[Record]):
-    """The progress of an app that wants the decisions from offset `start` on."""
+    """Delivery and acknowledgement state for the decisions from offset `start` onward."""
 
     def __init__(self, start: int) -> None:
         self.position = start
         """Every decision before this offset is finished."""
         self.undelivered: deque[Record] = deque()
-        """Sealed decisions that Faust has not taken yet."""
+        """Sealed decisions not yet handed to Faust."""
         self._last_commit = start
         self._unfinished: deque[int] = deque()
         self._acknowledged: set[int] = set()
@@ -37,19 +40,22 @@ class PartitionProgress(Generic[Record]):
 
     @property
     def missing_seq(self) -> int | None:
-        """The first seq that the log has lost, or None."""
+        """The first sequence number missing from the log, or None."""
         return self._seal.missing
 
     def rewind(self) -> None:
-        """Expect all records from `position` on again. Handlers that are running may still finish."""
+        """Prepare to refetch from `position`. Running handlers may still acknowledge their records."""
         self.undelivered.clear()
         self._seal = Seal()
         self._ends_with_void = False
 
     def add(self, record: Record, glance: Glance | None) -> None:
-        """Take the next fetched record. `glance` is None if it is no decision: then its decoding stops the worker."""
+        """Add the next fetched record.
+
+        `header` is None for an undecodable record. It is delivered anyway, so that its decoding error stops the worker.
+        """
         if record.offset < self.position:
-            # The last record before the position is a decision that counts. The next run must continue it.
+            # Earlier records only prime the seal. The last of them is a valid decision, which the next must follow.
             self._seal = Seal()
         sealed = [record] if glance is None else self._seal.take(record, glance.seq, glance.checkpoint)
         if self._seal.take_void():
@@ -66,12 +72,15 @@ class PartitionProgress(Generic[Record]):
             self._unfinished.append(record.offset)
 
     def mark_delivered(self, record: Record) -> None:
-        """Note that Faust has taken the record. One from before a seek is ignored."""
+        """Record the handover to Faust. Records fetched before a seek are ignored."""
         if self.undelivered and self.undelivered[0] is record:
             self.undelivered.popleft()
 
     def acknowledge(self, offsets: Iterable[int], committed: int) -> None:
-        """Note finished decisions, in any order. After a seek back, Faust reports none before `committed`."""
+        """Mark decisions as finished, in any order.
+
+        Offsets below `committed_offset` count as finished, because Faust does not report them after a backward seek.
+        """
         self._acknowledged.update(offset for offset in offsets if offset >= self.position)
         while self._unfinished and (self._unfinished[0] in self._acknowledged or self._unfinished[0] < committed):
             offset = self._unfinished.popleft()
@@ -84,7 +93,7 @@ class PartitionProgress(Generic[Record]):
             self.position = max(self.position, fetched_to)
 
     def take_offset_to_commit(self) -> int | None:
-        """The position if it has moved since the last call, otherwise None."""
+        """Return the position if it has advanced since the last call, otherwise None."""
         if self.position == self._last_commit:
             return None
         self._last_commit = self.position

@@ -1,29 +1,27 @@
-"""A fence in the user's own database, so that a late write fails too. Needs `epochfence[sql]`.
+"""Reject late writes in the user's own database with fencing tokens. Requires `epochfence[sql]`.
 
-The processor rejects a late answer of a tool. But the tool may have written its data already. To prevent this, check
-the token in the transaction of the write:
+The processor rejects a tool's late result, but cannot stop the tool from writing. To prevent the write, check the token
+in the same transaction:
 
     guard = FenceGuard()
     guard.create(engine)
-
     with engine.begin() as connection:
         guard.check(connection, run.call_id, run.token)
         connection.execute(...)  # the write
 
-1. `check` compares the token with the highest token of this call, stores the higher one, and locks its row until the
-   end of the transaction. This is a single statement, so nothing can come in between.
-2. A lower token raises FencedOffError. Let it leave the `with` block, so that the transaction is rolled back.
-3. A write waits for the open transaction of another write of the same call. Then its token is compared.
-4. The commit checks that the token is still there. It is gone if a statement failed, so that the database ended the
-   transaction, and the program caught the error. Then the commit raises UsageError. Drivers report no error here.
+1. In one atomic upsert, `check` stores the call's highest token and locks its row until the transaction ends.
+   Concurrent writes for the same call wait for that lock before their tokens are compared.
+2. A lower token raises FencedOffError. Let it propagate out of the `with` block, so that the transaction rolls back.
+3. The commit verifies that the token is still stored, and raises UsageError otherwise. This detects a transaction that
+   the database aborted after an error that the application caught, which drivers do not report.
 
-A compensator calls `check` with its own token, in the transaction that undoes the effect. It does so **also if there is
-nothing to undo**, because the stored token refuses an execution that arrives later. This makes the compensator *final*
-(docs/protocol.md, What the participants promise), and `orphans=REPORT` is right for the call.
+A compensator calls `check` with its own token in the transaction that undoes the effect, **even if there is nothing to
+undo**, because the stored token blocks a tool that arrives later. This makes the undo *final* (docs/protocol.md, What
+the participants promise), so the call can safely use `orphans=REPORT`.
 
-Tokens of different call_ids are not compared. The same token is accepted again, because an epoch may write more than
-once. The idempotency key prevents a double effect. If two clusters or topic prefixes share a database, each needs its
-own table, because their call_ids may be the same.
+Tokens are compared per call_id. An equal token is accepted, because an epoch may write more than once; the idempotency
+key prevents duplicates. Clusters or topic prefixes that share a database need separate tables, because their call_ids
+may collide.
 """
 
 from collections.abc import Callable, Mapping
@@ -63,7 +61,7 @@ _INSERTS: Mapping[str, Callable[[Table], postgresql.Insert | sqlite.Insert]] = {
 
 
 _CHECKED = "epochfence.fence_guard"
-"""The key in the `info` of a connection for the result of `check` in the open transaction."""
+"""The key in `Connection.info` under which `check` stores its `_CheckedToken`."""
 
 
 class _CheckedToken(NamedTuple):
@@ -77,7 +75,7 @@ class _CheckedToken(NamedTuple):
 
 
 class FencedOffError(EpochfenceError):
-    """The call was fenced: the table has a higher token of this call. The write under `token` is too late."""
+    """The write is too late: a higher token than `token` is already stored for this call."""
 
     def __init__(self, call_id: str, token: FenceToken, highest: FenceToken) -> None:
         super().__init__(
@@ -90,13 +88,13 @@ class FencedOffError(EpochfenceError):
 
 
 class FenceGuard:
-    """The highest token of each call, in a table of the user's database: SQLite from 3.35, or PostgreSQL.
+    """Stores each call's highest token in a table of the user's database (SQLite 3.35+ or PostgreSQL).
 
-    `metadata`: the MetaData for the table, such as `Base.metadata` for Alembic. `schema`: the table's schema.
+    `metadata` is the table's MetaData, such as `Base.metadata` for Alembic, and `schema` is its database schema.
 
-    Every method raises UsageError for another kind of database, and SQLAlchemy's errors. With SERIALIZABLE or
-    REPEATABLE READ, PostgreSQL may end a transaction with a serialization error. SQLite does so ("database is locked")
-    if a transaction reads before it writes. Then the user must repeat the whole transaction.
+    Other databases cause UsageError, and SQLAlchemy's errors propagate. Retry the whole transaction after a
+    serialization error. PostgreSQL can raise one under SERIALIZABLE or REPEATABLE READ, and SQLite ("database is
+    locked") if a transaction reads before it writes.
 
     Example:
 
@@ -134,10 +132,10 @@ class FenceGuard:
         self.table.create(bind, checkfirst=True)
 
     def check(self, connection: Connection | Session, call_id: str, token: FenceToken) -> None:
-        """Store the token, and refuse lower tokens of this call from now on.
+        """Store the token, and reject lower tokens for this call from now on.
 
-        Raises FencedOffError if the table has a higher token. Raises UsageError if the connection is in AUTOCOMMIT,
-        because the check and the write would be two transactions, and if the token or the call_id is not valid.
+        Raises FencedOffError if a higher token is stored. Raises UsageError if the token or call_id is invalid, or in
+        AUTOCOMMIT mode, where the check and the write would not be atomic.
         """
         core_connection = _core_connection(connection)
         dialect = core_connection.dialect.name
@@ -163,7 +161,7 @@ class FenceGuard:
             assert highest is not None, "the row that refused it is locked by this transaction"
             raise FencedOffError(call_id, token, highest)
         checked = _checked_in(core_connection)
-        # One token is enough for the check at the commit: if a transaction was ended in between, all of them are gone.
+        # Verifying one token at commit is enough: an aborted transaction loses all of them.
         if checked is None or checked.call_id == call_id:
             transaction = core_connection.get_transaction()
             assert transaction is not None, "the statement has begun one"
@@ -171,11 +169,11 @@ class FenceGuard:
             _watch(core_connection.engine)
 
     async def check_async(self, connection: AsyncConnection | AsyncSession, call_id: str, token: FenceToken) -> None:
-        """Store the token over a connection of asyncio. Raises FencedOffError if the table has a higher one."""
+        """Like `check`, for an asyncio connection or session."""
         await connection.run_sync(self.check, call_id, token)
 
     def highest(self, connection: Connection | Session, call_id: str) -> FenceToken | None:
-        """The highest token of a call, or None if there is none or it was forgotten. Takes no lock."""
+        """Return the call's highest stored token, or None if there is none. Takes no lock."""
         columns = self.table.c
         core_connection = _core_connection(connection)
         query = select(columns.incarnation, columns.epoch).where(columns.call_id == key_of(call_id))
@@ -185,21 +183,20 @@ class FenceGuard:
         return FenceToken(*row)
 
     def forget(self, connection: Connection | Session, older_than_ms: int) -> int:
-        """Delete the tokens of calls that were last seen more than `older_than_ms` ago. Returns their number.
+        """Delete the tokens of calls last seen more than `older_than_ms` ago, and return how many were deleted.
 
-        `older_than_ms` must be more than the processor's `retention_ms`, and more than the longest time that a request
-        may take. A write that comes later is let in.
+        `older_than_ms` must exceed both the processor's `retention_ms` and the longest possible request, because a
+        write that arrives after the deletion is accepted.
         """
         statement: Delete = delete(self.table).where(self.table.c.seen_at_ms < wall_clock_ms() - older_than_ms)
         return _core_connection(connection).execute(statement).rowcount
 
     async def forget_async(self, connection: AsyncConnection | AsyncSession, older_than_ms: int) -> int:
-        """Delete old tokens over a connection of asyncio. Returns their number."""
+        """Like `forget`, for an asyncio connection or session."""
         return await connection.run_sync(self.forget, older_than_ms)
 
 
 def _core_connection(connection: Connection | Session) -> Connection:
-    """The Core connection of a Session or a Connection. Raises UsageError if it is made for asyncio."""
     given: Any = connection
     if isinstance(given, AsyncConnection | AsyncSession):
         raise UsageError("this is a connection of asyncio: await check_async, or connection.run_sync(guard.highest, …)")
@@ -209,10 +206,7 @@ def _core_connection(connection: Connection | Session) -> Connection:
 
 
 def _checked_in(connection: Connection) -> _CheckedToken | None:
-    """The result of `check` in the open transaction.
-
-    An older transaction of a pooled connection may have left another.
-    """
+    """Return the token checked in the current transaction, ignoring leftovers on a pooled connection."""
     checked: _CheckedToken | None = connection.info.get(_CHECKED)
     if checked is None or checked.transaction() is not connection.get_transaction():
         return None
@@ -220,7 +214,6 @@ def _checked_in(connection: Connection) -> _CheckedToken | None:
 
 
 def _watch(engine: Engine) -> None:
-    """Check the end of each transaction of this engine from now on."""
     listeners: dict[str, Callable[..., Any]] = {
         "commit": _refuse_commit_without_token,
         "rollback_savepoint": _rolled_back_to_savepoint,
@@ -231,7 +224,7 @@ def _watch(engine: Engine) -> None:
 
 
 def _refuse_commit_without_token(connection: Connection) -> None:
-    """Before a commit, raise UsageError if the checked token is gone: the database has ended the transaction."""
+    """Raise UsageError if the checked token is missing, which means that the database aborted the transaction."""
     checked = _checked_in(connection)
     if checked is None:
         return
@@ -241,7 +234,7 @@ def _refuse_commit_without_token(connection: Connection) -> None:
         if checked.token not in (None, highest):
             raise swallowed()
     except UsageError:
-        # SQLAlchemy takes the transaction as ended after a failed commit, but leaves it open in the database.
+        # After a failed commit, SQLAlchemy considers the transaction finished but leaves it open in the database.
         connection.dialect.do_rollback(connection.connection)
         raise
 

@@ -1,8 +1,13 @@
-"""Runs a user's function and finds the outcome.
+"""Run user-supplied functions, sync or async, from the event loop.
 
-The outcome is SUCCESS if the function returns. It is FAILURE if the function raises NoEffect, so it certainly had no
-effect. It is UNKNOWN after any other error: if a connection breaks after the request, the other side may have done the
-work.
+`run_tool` maps a tool's behaviour to an outcome:
+
+- SUCCESS if it returns.
+- FAILURE if it raises NoEffect or an error declared in `no_effect`, so it definitely changed nothing.
+- UNKNOWN after any other error. If a connection breaks after a request, the backend may still have processed it.
+
+`call_function` runs undos, lookups and callbacks, and lets their errors propagate. Synchronous functions run in
+threads, which are limited per *owner* (any hashable key), so that one slow function cannot starve the others.
 """
 
 import asyncio
@@ -38,7 +43,7 @@ NO_THREAD_IN_TIME = "no thread was free before the deadline"
 
 
 class AbortedError(PortableError):
-    """A function wants its call undone because of the error `reason`. Its caller has that error: no warning is due."""
+    """Raised to have a call undone because of `reason`. No warning is logged: the caller already has that error."""
 
     def __init__(self, reason: BaseException) -> None:
         super().__init__()
@@ -46,10 +51,10 @@ class AbortedError(PortableError):
 
 
 class NoEffect(PortableError):  # noqa: N818 - an answer, not a fault of the program
-    """Raised by a tool's function that had no effect, and whose work cannot have an effect later.
+    """Raised by a tool that had no effect and cannot have one later.
 
-    The call commits as FAILURE and is not compensated. The planner gets `payload`. Raises NoBodyError if the payload
-    cannot be sent.
+    The call commits as FAILURE without an undo, and the planner receives `payload`. The constructor raises NoBodyError
+    if the payload cannot be serialized.
     """
 
     def __init__(self, payload: Body = None) -> None:
@@ -59,11 +64,11 @@ class NoEffect(PortableError):  # noqa: N818 - an answer, not a fault of the pro
 
 @dataclass(frozen=True, slots=True)
 class ToolRun(HasUuid):
-    """One start of a tool. The function of the tool gets this.
+    """One execution of a tool, passed to the tool's function.
 
-    Send `uuid` to the backend as the request's idempotency key. A resource that checks `token` can also refuse a late
-    request: see `epochfence.clients.token` and `epochfence.clients.fence_guard`. `deadline_s` is on the event loop's
-    clock. An answer after the deadline is rejected.
+    Send `uuid` to the backend as the request's idempotency key. A backend that checks `token` can also reject late
+    requests: see `epochfence.clients.token` and `epochfence.clients.fence_guard`. `deadline_s` is on the event loop's
+    clock. A result that arrives after it is rejected.
     """
 
     call_id: str
@@ -84,7 +89,7 @@ ToolFunction = Callable[[ToolRun], Awaitable[Body]] | Callable[[ToolRun], Body]
 
 
 class FunctionOutcome(NamedTuple):
-    """The outcome of a function. `why` is the reason of an unknown outcome, as `round_trip.new_id` takes it."""
+    """What to report to the log. `reason` explains an unknown outcome, in the format of `round_trip.new_id`."""
 
     outcome: Outcome
     payload: bytes | None
@@ -94,10 +99,9 @@ class FunctionOutcome(NamedTuple):
 async def run_tool(
     function: ToolFunction, run: ToolRun, *, messages: bool = False, no_effect: NoEffectDeclaration | None = None
 ) -> FunctionOutcome:
-    """Run a tool's function to its end and return its outcome.
+    """Run a tool and classify its outcome. Raises only CancelledError.
 
-    With `messages` the reason also has the message of an error. Raises CancelledError if this is cancelled, and no
-    other error.
+    `include_messages` adds the error message to the reason.
     """
     end = await end_of(function, run, begin_before_s=run.deadline_s)
     is_covered = end.error is not None and no_effect is not None and no_effect.covers(end.error)
@@ -128,21 +132,21 @@ def _payload_of_refusal(error: BaseException, *, messages: bool) -> bytes | None
 
 
 def records_messages(connection: object) -> bool:
-    """Whether the messages of errors go into the log: the setting `error_messages`."""
+    """Whether the `error_messages` setting allows storing error messages in the event log."""
     return bool(getattr(connection, "error_messages", True))
 
 
 def with_message(why: str, error: BaseException, *, messages: bool = True) -> str:
-    """The reason, with what the log may store about the error as its second line."""
+    """Append the error details that the event log may store, as the reason's second line."""
     detail = logged_detail(error, has_messages=messages)
     return f"{why}\n{detail}" if detail else why
 
 
 def warn_of_outcome(subject: str, tool: str, call_id: str, error: BaseException) -> str:
-    """Log why an outcome is unknown. Returns the reason in a few words: the type of the error.
+    """Log why an outcome is unknown, and return a short reason that names the error type.
 
-    `subject` begins the line, such as "a tool". The message of the error may contain arguments, so only messages of
-    this package are logged.
+    `subject` starts the log line, such as "a tool". Only epochfence's own error messages are logged, because others may
+    contain tool arguments.
     """
     if isinstance(error, NoBodyError):
         message = f"{subject} gave an answer that cannot be sent, so its outcome is unknown"
@@ -155,11 +159,11 @@ def warn_of_outcome(subject: str, tool: str, call_id: str, error: BaseException)
     return f"{ERROR}{kind}"
 
 
-# ---- a function, to its end ------------------------------------------------------------------------------------------
+# ---- capturing results and errors ------------------------------------------------------------------------------------
 
 
 class FunctionEnd(NamedTuple):
-    """The end of a user's function: its payload, or its error."""
+    """A function's serialized return value, or the exception that it raised."""
 
     payload: bytes | None
     error: BaseException | None
@@ -168,13 +172,13 @@ class FunctionEnd(NamedTuple):
 async def end_of(
     function: Callable[[Any], Any], argument: Any, begin_before_s: float = 0, threads: Threads = _threads
 ) -> FunctionEnd:
-    """Await a coroutine function, or run a plain function in a thread.
+    """Run a function, in a thread if it is synchronous, and capture its result or exception.
 
-    The caller limits the threads, by a slot that it takes before its last check. If the system gives no thread before
-    `begin_before_s` on the event loop's clock, the function does not begin. Its error is then NoEffect.
+    The caller is responsible for limiting concurrency. If no thread is available before `start_deadline_s` on the event
+    loop's clock, the function does not run, and the captured error is NoEffect.
 
-    Returns every error of the function, also SystemExit and StopIteration. Raised here, they would end the event loop
-    or get lost between threads. Raises only if the running task itself is cancelled or ends.
+    SystemExit and StopIteration are captured too, because they would stop the event loop or get lost between threads.
+    Raises only if the current task itself is cancelled or closed.
     """
     running = asyncio.current_task()
     try:
@@ -195,7 +199,7 @@ async def end_of(
 async def _run_in_thread(
     function: Callable[[Any], Any], argument: Any, begin_before_s: float, threads: Threads
 ) -> FunctionEnd | Awaitable[Any]:
-    """Run a plain function in one of these threads. A time that has passed already sets no limit on its begin."""
+    """Run a synchronous function in a thread. A `start_deadline_s` that is already in the past is ignored."""
     loop = asyncio.get_running_loop()
     has_limit = loop.time() < begin_before_s
 
@@ -215,7 +219,7 @@ def needs_thread(function: Callable[[Any], Any]) -> bool:
 
 
 class OfLoop:
-    """Runs a function in the event loop where the user gave it, if that is not the connection's loop."""
+    """Wraps a function so that it runs in the caller's event loop instead of the connection's."""
 
     def __init__(self, function: Callable[[Any], Any], loop: asyncio.AbstractEventLoop) -> None:
         self.function = function
@@ -223,7 +227,6 @@ class OfLoop:
 
     @property
     def is_gone(self) -> bool:
-        """Whether the function cannot run any more, because its loop is closed."""
         return self.loop.is_closed()
 
     async def __call__(self, argument: Any) -> Body:
@@ -241,7 +244,7 @@ class OfLoop:
 
 
 def freeing_slot(function: Callable[[Any], Any], slot: Slot) -> Callable[[Any], Any]:
-    """The plain function, which frees its slot early if it returns an awaitable. That needs no thread."""
+    """Wrap a synchronous function to release its thread slot as soon as it returns an awaitable."""
     if isinstance(function, OfLoop):
         return OfLoop(freeing_slot(function.function, slot), function.loop)
 
@@ -256,11 +259,12 @@ def freeing_slot(function: Callable[[Any], Any], slot: Slot) -> Callable[[Any], 
 
 
 def _ends_the_task(running: "asyncio.Task[Any] | None", error: BaseException) -> bool:
-    """Whether the error ends the running task. A user's function may raise the same types of error."""
+    """Whether the task is really being cancelled or closed. User code can raise the same exception types."""
     if isinstance(error, asyncio.CancelledError):
         return running is None or running.cancelling() > 0
     if isinstance(error, GeneratorExit):
         try:
+            # A real GeneratorExit comes from outside the task, for example from the garbage collector.
             return asyncio.current_task() is not running
         except RuntimeError:  # no event loop runs
             return True
@@ -270,9 +274,9 @@ def _ends_the_task(running: "asyncio.Task[Any] | None", error: BaseException) ->
 def _run_plain_function(
     function: Callable[[Any], Any], argument: Any, too_late: Callable[[], bool]
 ) -> FunctionEnd | Awaitable[Any]:
-    """Run a plain function in this thread. Returns its end, or the awaitable that it has returned.
+    """Call the function in this thread, and return its captured result or the awaitable that it returned.
 
-    Its answer is encoded here, because encoding runs the user's code. It does not begin if `too_late` says so.
+    Serialization happens here too, because it can run user code.
     """
     try:
         if too_late():
@@ -286,9 +290,10 @@ def _run_plain_function(
 
 
 async def _wait_for_thread(thread: "asyncio.Future[FunctionEnd | Awaitable[Any]]") -> FunctionEnd | Awaitable[Any]:
-    """The result of a thread. A thread cannot be cancelled, so a cancelled task still waits for it.
+    """Wait for a thread's result, suppressing cancellation, because the thread itself cannot be stopped.
 
-    Otherwise the outcome would be reported as unknown while the function still runs, and its answer would get lost.
+    Otherwise the outcome would be reported as unknown while the function is still running, and its result would be
+    lost.
     """
     task = asyncio.current_task()
     while not thread.done():
@@ -302,18 +307,18 @@ async def _wait_for_thread(thread: "asyncio.Future[FunctionEnd | Awaitable[Any]]
     return thread.result()
 
 
-# ---- functions whose callers may stop waiting: undos, lookups, callbacks ---------------------------------------------
+# ---- undos, lookups and callbacks, whose callers may stop waiting ----------------------------------------------------
 
 _ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
 LastCheck = Callable[[], Awaitable[None]]
-"""Raises an error if a function that has waited must not start any more."""
+"""Called after waiting for a thread. Raises if the function should no longer start."""
 
 _slots = Bulkhead()
 _RUNNER: ContextVar[_ThreadRunner | None] = ContextVar("epochfence_thread_runner", default=None)
 
 
 async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
-    """Await a coroutine function, or run a plain function in a thread. `end_of` also handles errors."""
+    """Call a function, in a thread if it is synchronous. Unlike `run_and_capture`, let errors propagate."""
     if needs_thread(function):
         run_in_thread = _RUNNER.get() or partial(in_thread_of, id(function))
         answer = await run_in_thread(partial(function, argument))
@@ -327,7 +332,7 @@ async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
 
 
 async def in_thread_of(owner: Hashable, work: Callable[[], Any], check_last: LastCheck | None = None) -> Any:
-    """Run a plain function when one of its owner's threads is free. If the wait is cancelled, it never starts."""
+    """Run `work` once one of the owner's threads is free. If the wait is cancelled, it never starts."""
     slot = _slots.request(owner, DEPTH.get())
     jobs: list[asyncio.Future[Any]] = []
     try:
@@ -378,14 +383,14 @@ async def _run_job(jobs: "list[asyncio.Future[Any]]", work: Callable[[], Any]) -
 
 
 def _without_stop_iteration(work: Callable[[], Any]) -> Any:
-    """A future of asyncio cannot carry this error. It would never be done, and its slot never be free."""
+    """An asyncio future cannot hold StopIteration: it would never complete, and its slot would leak."""
     try:
         return work()
     except StopIteration as error:
         raise RuntimeError("the function raised StopIteration") from error
 
 
-# ---- programs written for release 0.1.0 may use these -----------------------------------------------------------
+# ---- compatibility with release 0.1.0 --------------------------------------------------------------------------------
 
 __all__ = ["End", "NoEffect", "OfLoop", "Said", "ToolFunction", "ToolRun", "as_bytes", "as_payload", "call_function"]
 __all__ += ["FunctionEnd", "FunctionOutcome", "end_of", "raise_if_ours", "run_tool", "warn_of_outcome"]
@@ -395,6 +400,6 @@ Said = FunctionOutcome
 
 
 def raise_if_ours(error: BaseException) -> None:
-    """Raise an error that ends the running task: its cancellation, or Ctrl-C."""
+    """Re-raise an error that should terminate the current task, such as its cancellation or Ctrl-C."""
     if _ends_the_task(asyncio.current_task(), error) or not isinstance(error, Exception | asyncio.CancelledError):
         raise error

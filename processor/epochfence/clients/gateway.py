@@ -1,14 +1,14 @@
-"""The tool gateway runs a tool for each CALL dispatch of its runner, at most once for each fence token.
+"""The tool gateway: runs tools for remote planners, at most once per fence token.
 
-It keeps the promises of a gateway (docs/protocol.md) through a crash at any line:
+The processor requests an execution with a CALL *dispatch* (a command inside a decision). It names a *runner*, the group
+of gateways responsible. `DispatchLoop` reads and schedules the dispatches. A durable *journal* preserves the guarantees
+of docs/protocol.md across crashes:
 
-1. The start is durable in the journal before the tool's function runs. The journal refuses a second start of the token.
-2. The answer is durable in the journal before it is sent. It is sent again with the same ids until the decision about
-   it has been read.
-3. If the journal has a start without an answer from an earlier process, the gateway answers UNKNOWN, because the
-   function may have run. An idempotent tool runs again instead, while its token is live.
-
-A start is *settled* when the decision about its answer has been read. The gateway owes nothing for it then.
+1. A *start* record is journaled before the tool runs. The journal rejects a second start with the same token.
+2. The result is journaled before it is sent, and resent with the same ids until its decision has been read. The start
+   is then *settled*.
+3. A start that a previous process left without a result is reported as UNKNOWN, because the tool may have run. An
+   idempotent tool is rerun instead, if its token is still live.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -39,28 +39,28 @@ from epochfence.system.threads import in_thread
 log = Log()
 
 REMEMBER_MS = 24 * 3600 * 1000
-"""Time until the journal forgets a settled start. Another gateway of the runner may read decisions with this delay."""
+"""How long settled starts stay in the journal. This bounds how far another gateway of the runner may lag."""
 _FORGET_EVERY_MS = 3600 * 1000
 _NEVER_ANSWERED = "never answered"
 
 
 class ToolGateway(DispatchLoop):
-    """Runs the functions in `tools` for the calls with this `runner`.
+    """Runs the functions in `tools` for calls addressed to `runner`.
 
-    - `tools`: tool -> function.
-    - `journal`: must survive the process. All gateways of a runner share it.
-    - `name`: the name of this gateway, by default the runner's. Two processes with the same name fence each other.
-      Keep the name after a restart, so that the gateway finds the tools that were interrupted.
+    - `tools`: tool name -> function.
+    - `journal`: must be durable, and shared by all gateways of the runner.
+    - `name`: defaults to `runner`. Two processes with the same name fence each other. Keep it stable across restarts,
+      so that the gateway finds its interrupted executions.
     - `idempotent`: tools that may run twice under one token.
-    - `concurrency`, `concurrency_per_tool`: the most functions that run at once, in all and of one tool. With neither,
-      the tools share 64 slots, and each may run 8 functions even if those are taken.
-    - `unknown_tools`: "leave" leaves the calls of other tools to other gateways and the watchdog. "fail" answers them
-      with FAILURE. Use "fail" only if no other gateway of the runner has other tools.
-    - `compensated_elsewhere`: other processes undo the tools. Then there is no warning about a missing compensator.
-    - `no_effect`: exception classes and predicates, such as `is_refusal`, after which a tool has done nothing. Such an
-      error is answered with FAILURE. A dict gives each tool its own.
+    - `concurrency`, `concurrency_per_tool`: limits on running functions, overall and per tool. By default, tools share
+      64 slots, and each is guaranteed 8 even when those are full.
+    - `unknown_tools`: "leave" ignores calls to other tools, so that they run on another gateway or time out. "fail"
+      reports FAILURE; use it only if no other gateway of the runner has additional tools.
+    - `compensated_elsewhere`: suppresses the missing-compensator warning when other processes run the undos.
+    - `no_effect`: exception classes and predicates, such as `is_refusal`, for errors that prove that a tool changed
+      nothing. These are reported as FAILURE. Pass a dict to set them per tool.
 
-    Use it as an async context manager, or `run` it until `stop` is called. Raises UsageError if a value does not fit.
+    Use it as an async context manager, or `run` it until `stop` is called. Raises UsageError for an invalid option.
 
     Example:
 
@@ -113,23 +113,22 @@ class ToolGateway(DispatchLoop):
         self._warned: set[str] = set()
         self._missing_compensators = MissingCompensators(connection, compensated_elsewhere)
         self._unanswered: dict[tuple[str, FenceToken], Start] = {}
-        """Starts of an earlier process that have no answer."""
+        """Starts that a previous process left without a result, by (call_id, token)."""
         self._to_run_again: dict[tuple[str, FenceToken], Start] = {}
-        """Starts in `_unanswered` that run again, because their tools are idempotent."""
+        """The interrupted starts whose tools are idempotent."""
         self._unread: dict[str, tuple[Start, RecordedAnswer]] = {}
-        """event_id -> answer whose decision has not been read."""
+        """event_id -> result whose decision has not been read yet."""
         self._settled: list[Start] = []
-        """Settled starts that the journal does not know as settled."""
+        """Starts to mark as settled at the next save."""
         self._forgot_at_ms = 0
 
     def _is_ours(self, dispatch: Dispatch) -> bool:
-        """Whether a dispatch asks this gateway's runner to run a tool."""
         return dispatch.action is Action.CALL and dispatch.runner == self.runner
 
-    # ---- start, end and journal ---------------------------------------------------------------------------------
+    # ---- lifecycle and journal ---------------------------------------------------------------------------------------
 
     async def _begin(self) -> Mapping[int, int]:
-        """Open the journal, and load the starts that an earlier process has left. Returns the offsets to read from."""
+        """Load the unsettled starts of a previous process, and return the offsets to resume from."""
         topic_id = self._connection.decisions_topic_id
         self._starts: StartJournal = await in_thread(self._journal.starts, topic_id, self.runner, self.name)
         self._beginning: Grouped[Start, Entry | None] = Grouped(self._starts.begin)
@@ -142,14 +141,11 @@ class ToolGateway(DispatchLoop):
         return await in_thread(self._starts.positions)
 
     def _needs_finished_calls(self) -> bool:
-        """An answer of an earlier process is sent again unless its decision is read."""
+        """Skipping the decision on a previous process's result would cause a needless resend."""
         return bool(self._unread)
 
     async def _settle_earlier_starts(self) -> None:
-        """Send again the answers without a decision.
-
-        Answer UNKNOWN for starts without an answer that may not run again.
-        """
+        """Resend undecided results, and report UNKNOWN for interrupted starts that cannot be rerun."""
         for start, answer in list(self._unread.values()):
             self._start_task(self._send(start, answer))
         for key, start in self._unanswered.items():
@@ -160,12 +156,11 @@ class ToolGateway(DispatchLoop):
                 self._answer_unknown(start)
 
     def _answer_unknown(self, start: Start) -> None:
-        """Answer UNKNOWN, in a task, for a start whose tool may have run before a crash."""
         log.warning("a tool was started and never answered, so its outcome is unknown", call_id=start.call_id)
         self._start_task(self._answer(start, Outcome.UNKNOWN, None, _NEVER_ANSWERED))
 
     def _answer_fenced_repetitions(self) -> None:
-        """Answer UNKNOWN for starts that were fenced before they could run again."""
+        """Report UNKNOWN for interrupted starts that were fenced before their rerun."""
         for key in [key for key in self._to_run_again if self._open.under_token(*key) is None]:
             self._answer_unknown(self._to_run_again.pop(key))
 
@@ -175,10 +170,7 @@ class ToolGateway(DispatchLoop):
         await self._answering.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Write to the journal which starts are settled and where the next start reads.
-
-        Forget old starts once an hour.
-        """
+        """Journal the settled starts, then the read positions. Periodically prune old starts."""
         if not self._stopping.is_set():
             self._answer_fenced_repetitions()
         settled = list(self._settled)
@@ -192,13 +184,10 @@ class ToolGateway(DispatchLoop):
             self._forgot_at_ms = now_ms
             await in_thread(self._starts.forget, now_ms - REMEMBER_MS)
 
-    # ---- a start --------------------------------------------------------------------------------------------------
+    # ---- running a tool ----------------------------------------------------------------------------------------------
 
     async def _act_on(self, opened: OpenDispatch) -> None:
-        """Record the start of a CALL dispatch, run its tool, and send the answer.
-
-        Nothing runs if the token has a start.
-        """
+        """Claim the dispatch in the journal, run its tool, and report the result."""
         function = self._tools.get(opened.tool)
         if function is None and self._unknown_tools == "leave":
             self._warn_of(opened.tool)
@@ -228,16 +217,15 @@ class ToolGateway(DispatchLoop):
         await self._answer(start, outcome, payload, why)
 
     def _warn_of(self, tool: str) -> None:
-        """Warn, once for each tool, that this gateway does not have it."""
         if tool not in self._warned:
             self._warned.add(tool)
             log.warning("this gateway does not have the tool, and ignores its calls", tool=tool, runner=self.runner)
 
     async def _claim_start(self, start: Start, opened: OpenDispatch) -> bool:
-        """Record the start in the journal, and return whether the function may run.
+        """Journal the start, and return whether the tool may run.
 
-        It may run if this is the only start of its token, or if the tool is idempotent. The start of another gateway is
-        answered by that gateway, now or after its restart.
+        It may if this is the token's first start, or the rerun of an idempotent tool. If another gateway has claimed
+        the token, that gateway reports the result, after a restart if necessary.
         """
         key = opened.call_id, opened.token
         if self._to_run_again.pop(key, None) is not None:
@@ -250,7 +238,8 @@ class ToolGateway(DispatchLoop):
             return True
         if existing.start.execution_id != start.execution_id:
             return False
-        # The journal has recorded the start, but it may have forgotten an earlier one of the token.
+        # Getting our own start back means that it was recorded, but a database failover may have lost an earlier start
+        # of this token. Treat it as interrupted.
         self._unanswered[key] = start
         if opened.tool not in self._idempotent:
             self._answer_unknown(start)
@@ -258,38 +247,38 @@ class ToolGateway(DispatchLoop):
         return True
 
     async def _answer_not_run(self, start: Start) -> None:
-        """Answer a call that was fenced after its start was recorded, and before its function ran.
+        """Report a call that was fenced between journaling its start and running its tool.
 
-        It had no effect, unless an earlier process has run the function.
+        It had no effect, unless a previous process ran the tool.
         """
         if (start.call_id, start.token) in self._unanswered:
             await self._answer(start, Outcome.UNKNOWN, None, _NEVER_ANSWERED)
         else:
             await self._answer(start, Outcome.FAILURE, None)
 
-    # ---- an answer ------------------------------------------------------------------------------------------------
+    # ---- reporting results -------------------------------------------------------------------------------------------
 
     def _record_answers(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> list[None]:
-        """Write a group of answers to the journal. `Grouped` expects one value for each."""
+        """Journal a batch of results. The batch writer expects one return value per item."""
         self._starts.answer(answers)
         return [None] * len(answers)
 
     async def _answer(self, start: Start, outcome: Outcome, payload: bytes | None, why: str = "") -> None:
-        """Record and send an answer. `why` is the reason of an unknown outcome."""
+        """Journal a result, then send it. `reason` explains an unknown outcome."""
         answer = RecordedAnswer(new_id(why), outcome, payload)
         fenced: FencedError | None = None
         try:
             await self._answering.do((start, answer))
         except FencedError as error:
-            # Another process has this gateway's name, and has answered UNKNOWN for this start. The real answer is the
-            # only evidence of the effect. So it is sent too: the processor rejects it and has the effect undone.
+            # Another process has taken over this gateway's name and reported UNKNOWN for this start. Send the real
+            # result anyway, as the only evidence of the effect: the processor rejects it and dispatches an undo.
             fenced = error
         await self._send(start, answer)
         if fenced is not None:
             raise fenced
 
     async def _send(self, start: Start, answer: RecordedAnswer) -> None:
-        """Send the answer until the cluster has it. An answer that is too large is sent without its payload."""
+        """Append the result, retrying until it is acknowledged. Drop the payload if it is too large."""
         event = Result(
             answer.event_id,
             start.call_id,
@@ -311,10 +300,7 @@ class ToolGateway(DispatchLoop):
             await self._answer_without_payload(start, answer)
 
     async def _answer_without_payload(self, start: Start, answer: RecordedAnswer) -> None:
-        """Answer without the payload.
-
-        A success becomes UNKNOWN, because its planner cannot get the payload. The effect is then undone.
-        """
+        """Replace an oversized result. A success becomes UNKNOWN and is undone, since the planner cannot get it."""
         self._unread.pop(answer.event_id, None)
         if answer.outcome is Outcome.SUCCESS:
             await self._answer(start, Outcome.UNKNOWN, None, Why.SIZE)
@@ -322,10 +308,7 @@ class ToolGateway(DispatchLoop):
             await self._answer(start, answer.outcome, None)
 
     def _read_back(self, committed: CommittedDecision) -> None:
-        """If the decision is about an answer of this gateway, settle its start.
-
-        An answer that was too large is replaced.
-        """
+        """Settle a start once its result is decided, or replace the result if it was rejected as oversized."""
         decision = committed.decision
         unread = self._unread.get(decision.input.event_id)
         if unread is None or decision.event is not EventType.RESULT or decision.call_id != unread[0].call_id:
@@ -339,5 +322,5 @@ class ToolGateway(DispatchLoop):
 
 
 async def _no_such_tool(run: ToolRun) -> None:
-    """Stands in for a tool that this gateway lacks, if `unknown_tools` is "fail"."""
+    """The fallback for unregistered tools when `unknown_tools` is "fail"."""
     raise NoEffect(f"no such tool: {run.tool}")

@@ -1,6 +1,10 @@
-"""A client of the ledgers: named, ordered lists of entries in the log (protocol, *Ledgers*).
+"""Client for *ledgers*: named append-only lists stored in the event log (docs/protocol.md, *Ledgers*).
 
-It needs the permissions to write `tool-calls` and to read `decisions`, which a planner has.
+Replicas use them to share state. Each request is an event, and the processor's decision is the response. An entry is
+stored in the decision that accepted it, along with the `seq` (sequence number in the partition) of the previous entry's
+decision. Reading a ledger walks this linked list backward.
+
+Requires the same permissions as a planner: write `tool-calls` and read `decisions`.
 """
 
 from collections import OrderedDict
@@ -21,13 +25,11 @@ from epochfence.protocol.vocabulary import Reason
 from epochfence.system.asyncio_compat import timeout
 
 _NEARBY_MOST = 4_000
-"""The most decisions that are read at once to find earlier entries."""
 _NEARBY_APART = 64
-"""If entries have more decisions between them, a search for each is quicker."""
+"""If entries are more than this many decisions apart, fetching each one is faster than a range read."""
 _NEARBY_LAZILY = 8
 _CACHE_BYTES = 32 << 20
 _BYTES_OF_AN_ENTRY = 400
-"""The memory for an entry in the cache, without its body."""
 
 
 @dataclass(frozen=True)
@@ -45,23 +47,23 @@ class LedgerHead:
 
     name: str
     incarnation: int | None
-    """None if there is no such ledger, or if it is forgotten. A ledger that is created again has a higher one."""
+    """None if the ledger does not exist or has expired. Increases when a ledger is recreated."""
     count: int
     closed: bool
     accepted: bool
-    """Whether the request was an append that has made the entry number `count`."""
+    """Whether the request was a successful append. Its entry is then number `count`."""
     now_ms: int
     """The log's timestamp of the request."""
     retention_ms: int
     max_body_bytes: int
-    """These two are the processor's settings."""
+    """The processor's setting, as is `retention_ms`."""
     partition: int
     newest_seq: int
-    """These two are the place of the newest entry in `decisions`."""
+    """Together with `partition`, locates the newest entry in `decisions`."""
 
 
 class LedgersUnavailableError(UsageError):
-    """The processor decides under rules 1 or 2, which have no ledgers."""
+    """The processor runs version 1 or 2 of the protocol rules, which have no ledgers."""
 
 
 class EntryTooLargeError(TooLargeError):
@@ -69,7 +71,7 @@ class EntryTooLargeError(TooLargeError):
 
 
 def name_in_log(name: str) -> str:
-    """The name of a ledger in its decisions. A long name keeps its beginning, and ends with its hash."""
+    """Validate a ledger name and return its stored form. A long name is truncated and suffixed with its hash."""
     must_be(str, name=name)
     try:
         encoded = name.encode()
@@ -81,15 +83,14 @@ def name_in_log(name: str) -> str:
 
 
 class Ledgers:
-    """The ledgers of a log. Use it in the event loop of the connection. Many requests may wait at once.
+    """Reads and appends to ledgers. Use it in the connection's event loop; requests may run concurrently.
 
-    Each request is one event and one round trip. A ledger is forgotten as a whole, `retention_ms + keep_ms` after an
-    accepted append, a close, or a `head` with `keep_ms`. The latest of these times counts.
+    Each request takes one round trip. A ledger expires as a whole, `retention_ms + keep_ms` after an accepted append, a
+    close, or a `head` with `keep_ms`, whichever gives the latest time.
 
-    Every request raises:
-
-    - LedgersUnavailableError under older rules
-    - ClusterError if no decision comes within `answer_timeout_ms`. The request may still have its effect
+    Any request may raise:
+    - LedgersUnavailableError if the processor does not support ledgers
+    - ClusterError if no decision arrives within `answer_timeout_ms`. The request may still take effect
     """
 
     def __init__(self, connection: Connection, source: str, *, answer_timeout_ms: int = 10_000) -> None:
@@ -102,12 +103,13 @@ class Ledgers:
     async def append(
         self, name: str, body: bytes, *, expect: int | None = None, keep_ms: int = 0, event_id: str = ""
     ) -> LedgerHead:
-        """Add an entry, and create the ledger if there is none. Raises EntryTooLargeError.
+        """Append an entry, creating the ledger if needed. Raises EntryTooLargeError.
 
-        The entry is not accepted if the ledger is closed, or if its count is not `expect`. No ledger has the count 0.
+        The entry is not accepted if the ledger is closed, or if its count differs from `expect` (compare-and-set). A
+        missing ledger has count 0.
 
-        To try an append again, give it the same `event_id` both times. If its entry is still the newest one, it is
-        accepted without a second entry. After a later entry only `expect` prevents a second one.
+        A retry with the same `event_id` is deduplicated as long as its entry is the newest. After that, only `expect`
+        prevents a duplicate.
         """
         must_be(bytes, body=body)
         if expect is not None and (type(expect) is not int or not 0 <= expect < 10**18):
@@ -118,17 +120,16 @@ class Ledgers:
             raise EntryTooLargeError(f"an entry of {name_in_log(name)!r} is too large: {error}") from None
 
     async def head(self, name: str, *, keep_ms: int = 0) -> LedgerHead:
-        """The state of a ledger. This creates none. With `keep_ms` an existing ledger is kept longer."""
+        """Fetch a ledger's state without creating it. `keep_ms` extends the retention of an existing ledger."""
         return await self._ask(name, ledgers.HEAD, None, None, keep_ms, "")
 
     async def close(self, name: str, *, keep_ms: int = 0) -> LedgerHead:
-        """Refuse all later appends, and create the ledger if there is none. A second close only keeps it longer."""
+        """Reject all further appends, creating the ledger if needed. Closing again only extends its retention."""
         return await self._ask(name, ledgers.CLOSE, None, None, keep_ms, "")
 
     async def _ask(
         self, name: str, action: str, body: bytes | None, expect: int | None, keep_ms: int, event_id: str
     ) -> LedgerHead:
-        """Send one request to a ledger, and return the ledger's state after the decision about it."""
         if type(keep_ms) is not int or not 0 <= keep_ms <= MAX_KEEP_MS:
             raise UsageError(f"keep_ms is {keep_ms!r}: it must be a whole number from 0 to {MAX_KEEP_MS:,}")
         now_ms = self._connection.now_ms()
@@ -153,28 +154,25 @@ class Ledgers:
         )
 
     async def entries(self, head: LedgerHead, after: int = 0) -> list[LedgerEntry]:
-        """The entries from the number `after + 1` to `head.count`, oldest first. Raises as `newest_first`."""
+        """Fetch entries `after + 1` through `head.count`, oldest first. Raises like `newest_first`."""
         newest_first = [entry async for entry in self._back_to(head, after, lazily=False)]
         return newest_first[::-1]
 
     def newest_first(self, head: LedgerHead) -> AsyncIterator[LedgerEntry]:
-        """The entries from the number `head.count` down to 1. They are read when they are needed.
+        """Lazily yield entries `head.count` down to 1.
 
-        Raises ClusterError if the log does not answer, and LogError if it has lost an entry.
+        Raises ClusterError if the log is unavailable, and LogError if an entry is missing.
         """
         return self._back_to(head, 0, lazily=True)
 
     async def _back_to(self, head: LedgerHead, after: int, *, lazily: bool) -> AsyncIterator[LedgerEntry]:
-        """Yield the entries from the newest down to the number `after + 1`, or to an archive mark.
-
-        Each decision names the seq of the entry before it. Without `lazily` this reads ahead for all entries, because
-        the caller wants all.
-        """
+        """Yield entries from the newest down to `after + 1`, or to a marker that says the rest is archived."""
         seq = head.newest_seq
         after = max(after, 0)
         for number in range(head.count, after, -1):
             read_ahead = number - 1 - after
-            if lazily:  # read ahead as far as the caller has come
+            # The caller may stop early, so grow the read-ahead with the number of entries consumed.
+            if lazily:
                 read_ahead = min(read_ahead, max(_NEARBY_LAZILY, head.count - number))
             linked = self._known.get(head.partition, seq) or await self._look_up(head, seq, read_ahead)
             if linked is None or (linked.incarnation, linked.entry.number) != (head.incarnation, number):
@@ -188,9 +186,9 @@ class Ledgers:
             seq = linked.previous_seq
 
     async def _look_up(self, head: LedgerHead, seq: int, read_ahead: int) -> "_LinkedEntry | None":
-        """Read the entry in the decision `seq`. None if that has no entry. Raises UnansweredError.
+        """Fetch the entry in decision `seq`, or None if it has none. Raises UnansweredError on timeout.
 
-        If the entries lie close together, up to `read_ahead` earlier ones are read into the cache too.
+        If entries are close together, also prefetch about `read_ahead` earlier ones into the cache.
         """
         connection = self._connection
         try:
@@ -201,6 +199,7 @@ class Ledgers:
                     return linked
                 apart = seq - linked.previous_seq
                 if apart <= _NEARBY_APART:
+                    # Extrapolate from this gap, with a margin because gaps vary.
                     back = min(_NEARBY_MOST, 4 * apart * read_ahead)
                     for earlier in await reader_of(connection).decisions_near(committed, back):
                         self._known.note(earlier)
@@ -211,7 +210,7 @@ class Ledgers:
 
 
 def _answer_in(committed: CommittedDecision, body_bytes: int) -> LedgerAnswer:
-    """The answer in the decision about a request. Raises an error if the request itself was refused."""
+    """Extract the ledger response from a decision, or raise if the request itself was rejected."""
     decision = committed.decision
     answer = ledger_answer(committed.decision)
     if answer is None and decision.reason is Reason.MALFORMED and decision.rules_version < ledgers.FIRST_RULES:
@@ -243,26 +242,25 @@ class _LinkedEntry(NamedTuple):
 
 
 class _KnownEntries:
-    """The entries that were used last, by the place of their decisions. A decision never changes."""
+    """An LRU cache of entries by (partition, seq). Decisions are immutable, so it needs no invalidation."""
 
     def __init__(self) -> None:
         self._linked: OrderedDict[tuple[int, int], _LinkedEntry] = OrderedDict()
         self._bytes = 0
 
     def get(self, partition: int, seq: int) -> _LinkedEntry | None:
-        """The cached entry in the decision at this place, or None. It then counts as used last."""
         linked = self._linked.get((partition, seq))
         if linked is not None:
             self._linked.move_to_end((partition, seq))
         return linked
 
     def note(self, committed: CommittedDecision) -> _LinkedEntry | None:
-        """Keep the entry of a decision and return it. None if the decision has no entry."""
+        """Cache and return the decision's entry, or return None if it has none."""
         linked = self._linked.get((committed.partition, committed.decision.seq))
         return linked or self.note_answer(committed, ledger_answer(committed.decision))
 
     def note_answer(self, committed: CommittedDecision, answer: LedgerAnswer | None) -> _LinkedEntry | None:
-        """Keep the entry in `answer`, which was read from this decision, and return it. None if there is no entry."""
+        """Like `add`, for a decision whose response is already parsed."""
         place = committed.partition, committed.decision.seq
         if place in self._linked:
             return self._linked[place]

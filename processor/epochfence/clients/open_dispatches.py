@@ -1,7 +1,8 @@
-"""The open dispatches: committed decisions have released them, and no later decision has ended them.
+"""Track which dispatches are open, as a pure fold over the processor's decisions.
 
-This is a pure fold without a clock or a client. A gateway or compensator first gives it all committed decisions, then
-takes dispatches from it. So it never starts a dispatch that a later decision has fenced.
+A *dispatch* is a command inside a decision: run this tool, or undo this call. It is *open* until a later decision ends
+it. Gateways and compensators apply all committed decisions before starting any dispatch, so they never start one that
+is already fenced.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -14,14 +15,14 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action
 
 HELD_MAX_BYTES = 64 << 20
-"""The largest size of all bodies in memory. Other bodies are read again from the log when they are needed."""
+"""Memory budget for bodies (arguments and evidence). Beyond it, they are refetched from the log on demand."""
 
 
 @dataclass(slots=True, eq=False)
 class OpenDispatch:
-    """A live dispatch and the place of its decision. `decided_at_ms` is the broker's time of the decision.
+    """An open dispatch and the log position of its decision. `decided_at_ms` is the broker's timestamp.
 
-    `dispatch` is None if its bodies are not in memory. Then the decision at (partition, seq) has it.
+    `dispatch` is None if it is not cached. It can then be fetched from the decision at (partition, seq).
     """
 
     call_id: str
@@ -38,16 +39,15 @@ class OpenDispatch:
 
     @property
     def held_bytes(self) -> int:
-        """The size of the bodies in memory."""
         if self.dispatch is None:
             return 0
         return _body_bytes(self.dispatch)
 
 
 class OpenDispatches:
-    """The open dispatches that are `wanted`. There is at most one for each call: the newest.
+    """The open dispatches that match `dispatch_filter`: at most one per call, the newest.
 
-    Memory: a few hundred bytes for each dispatch, and up to HELD_MAX_BYTES of bodies.
+    Uses a few hundred bytes per dispatch, plus up to `max_cached_bytes` of bodies.
     """
 
     def __init__(self, wanted: Callable[[Dispatch], bool], held_max_bytes: int = HELD_MAX_BYTES) -> None:
@@ -58,7 +58,7 @@ class OpenDispatches:
         self._offsets: dict[int, dict[int, None]] = {}
         """Partition -> offsets of its open dispatches, ascending."""
         self._fresh: dict[str, OpenDispatch] = {}
-        """call_id -> dispatch that `take_fresh` has not returned yet."""
+        """call_id -> dispatch that `pop_new` has not yielded yet."""
         self._next_offsets: dict[int, int] = {}
 
     def __len__(self) -> int:
@@ -68,9 +68,10 @@ class OpenDispatches:
         return iter(self._of_call.values())
 
     def take(self, committed: CommittedDecision) -> None:
-        """Take the next decision of its partition."""
+        """Apply a decision. Each partition's decisions must arrive in order."""
         decision = committed.decision
-        if decision.status is None:  # it is about no call
+        # For example, a malformed event or an unknown call_id.
+        if decision.status is None:
             return
         opened = self._of_call.get(decision.call_id)
         if opened is not None and ends_dispatch(decision, opened.action, opened.token):
@@ -80,22 +81,21 @@ class OpenDispatches:
             self._add(committed, dispatch)
 
     def read_up_to(self, next_offsets: Mapping[int, int]) -> None:
-        """Set for each partition the offset up to which `take` has got all decisions."""
+        """Record that all decisions before these offsets have been applied."""
         self._next_offsets |= next_offsets
 
     def drop_before(self, offsets: Mapping[int, int]) -> None:
-        """End the dispatches before these offsets. The decisions that have ended them were archived unread."""
+        """Drop dispatches before these offsets. The decisions that ended them were archived before being read."""
         for opened in list(self):
             if opened.offset < offsets.get(opened.partition, 0):
                 self._drop(opened)
 
     def leave(self, call_id: str, token: FenceToken) -> None:
-        """End a dispatch that gets no answer."""
+        """Drop a dispatch whose outcome will not be reported."""
         if (opened := self.under_token(call_id, token)) is not None:
             self._drop(opened)
 
     def _add(self, committed: CommittedDecision, dispatch: Dispatch) -> None:
-        """Open a dispatch. Its bodies stay in memory only if they fit below the limit."""
         fits = self._held_bytes + _body_bytes(dispatch) <= self._held_max_bytes
         opened = OpenDispatch(
             committed.decision.call_id,
@@ -115,7 +115,6 @@ class OpenDispatches:
         self._offsets.setdefault(opened.partition, {})[opened.offset] = None
 
     def _drop(self, opened: OpenDispatch) -> None:
-        """Forget a dispatch that is not open any more, and free its bodies."""
         self._held_bytes -= opened.held_bytes
         del self._of_call[opened.call_id]
         del self._offsets[opened.partition][opened.offset]
@@ -124,30 +123,29 @@ class OpenDispatches:
 
     @property
     def has_fresh(self) -> bool:
-        """Whether `take_fresh` would return a dispatch."""
         return bool(self._fresh)
 
     def take_fresh(self) -> Iterator[OpenDispatch]:
-        """The dispatches that were not returned before, in the order of their decisions."""
+        """Yield each newly opened dispatch once, in decision order."""
         while self._fresh:
             yield self._fresh.pop(next(iter(self._fresh)))
 
     def under_token(self, call_id: str, token: FenceToken) -> OpenDispatch | None:
-        """The dispatch with this token, or None if it is not open."""
+        """Return the call's open dispatch if it has this token, otherwise None."""
         opened = self._of_call.get(call_id)
         if opened is not None and opened.token == token:
             return opened
         return None
 
     def take_bodies(self, opened: OpenDispatch) -> Dispatch | None:
-        """Return the dispatch with its bodies, and remove the bodies from memory. None if they were not there."""
+        """Evict and return the full dispatch, or return None if it is not cached."""
         dispatch = opened.dispatch
         self._held_bytes -= opened.held_bytes
         opened.dispatch = None
         return dispatch
 
     def positions(self) -> dict[int, int]:
-        """For each partition the offset where a new reading may begin. No dispatch before it is open."""
+        """Return each partition's safe resume offset: its oldest open dispatch, or else the next unread offset."""
         return {
             number: next(iter(self._offsets.get(number, ())), next_offset)
             for number, next_offset in self._next_offsets.items()

@@ -1,4 +1,15 @@
-"""Resolves calls whose effect may still exist: an operator repeats the undo, or says that it is gone or stays."""
+"""Let a human operator resolve aborted calls whose effect may still exist.
+
+The operator can retry the undo (`compensate_again`), declare the effect removed (`done`), or accept it (`keep`). This
+applies to a call that:
+
+- is *escalated*: its undo has run out of attempts;
+- is *unsettled*: it is committed, but the undo of a late effect is pending; or
+- has a *reported effect*: a late success arrived after it closed, and was only recorded.
+
+Two events do the work. A *fence* (a Timeout) starts a new epoch and dispatches the undo. An *OK* (a Compensation)
+closes the call, as if a compensator had sent it.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -26,9 +37,8 @@ from epochfence.system.asyncio_compat import timeout
 
 _OPEN: dict[Status | None, str] = {Status.INFLIGHT: State.RUNNING, Status.COMPENSATING: State.BEING_UNDONE}
 _AT_ONCE = 500
-"""The number of calls that are asked for at the same time."""
 _MAX_REQUESTS = 8
-"""Closing a call takes three requests at most, and one more for each epoch that another program raises meanwhile."""
+"""Closing a call takes at most three requests, plus one per epoch that another client starts meanwhile."""
 
 
 class NothingToResolveError(EpochfenceError):
@@ -36,7 +46,7 @@ class NothingToResolveError(EpochfenceError):
 
 
 class CallChangedError(EpochfenceError):
-    """The call is not as the operator has reviewed it, so nothing was recorded."""
+    """The call has changed since the operator reviewed it, so nothing was recorded."""
 
 
 class Resolved(NamedTuple):
@@ -50,22 +60,22 @@ class Resolved(NamedTuple):
 
     @property
     def undone(self) -> bool:
-        """Whether the compensator has answered OK."""
+        """Whether the undo succeeded."""
         return self.newest is not None and state_after(self.newest.decision) is State.UNDONE
 
     @property
     def kept(self) -> bool:
-        """Whether an operator has said that the effect stays."""
+        """Whether an operator chose to keep the effect."""
         return self.newest is not None and state_after(self.newest.decision) is State.KEPT
 
 
 class Operator:
-    """Acts for an operator on calls that are ESCALATED, unsettled, or have a reported effect.
+    """Resolves calls that are escalated, unsettled, or have a reported effect.
 
-    `name` is written into the log as the source. The log does not prove it.
+    `name` is recorded as the events' source, and is not authenticated.
 
-    Raises NoSuchCallError if there is no such call, and NothingToResolveError if the call has nothing to resolve.
-    Raises ClusterError if no decision comes within `answer_timeout_ms`; the request may still be decided later.
+    Methods raise NoSuchCallError for an unknown call, and NothingToResolveError if it needs no operator. They raise
+    ClusterError if no decision arrives within `answer_timeout_ms`; the request may still take effect later.
 
     Example:
 
@@ -99,11 +109,12 @@ class Operator:
     async def standing(
         self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
     ) -> list[CallRecord]:
-        """The calls whose effect may still exist. The call that has waited longest comes first.
+        """List the calls whose effect may still exist, longest waiting first.
 
-        `tool`: only this tool. If no call has exactly this name, it also means the tool of any agent: `shop/TOOL`.
-        `since_ms`, `until_ms`: only calls whose last epoch began in this range, or whose late success came in it, by
-        the brokers' clocks. The list includes calls with `has_flagged_effect`, which cannot be compensated again.
+        - `tool`: filter by tool name. If nothing matches exactly, prefixed names such as `shop/TOOL` match too.
+        - `since_ms`, `until_ms`: filter by when the last epoch started or the late success arrived, in broker time.
+
+        Includes calls with `has_flagged_effect`, which cannot be compensated again.
         """
         has_exact_name = False
 
@@ -123,10 +134,7 @@ class Operator:
         return sorted(calls, key=_waits_since_ms)
 
     async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:
-        """Ask for a fence, which works even if no epochs are left.
-
-        It dispatches the compensation again (protocol, row 13).
-        """
+        """Dispatch the undo again, even if the call has used up its epochs (docs/protocol.md, row 13)."""
         with self._connection.watch(call_id) as watch:
             asked = await self._ask_for_state(watch, call_id)
             fenced = await self._send_fence(watch, asked.decision)
@@ -134,9 +142,9 @@ class Operator:
             yield fenced
 
     async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
-        """After `compensate_again`, keep the call among those that need an operator until its undo has succeeded.
+        """Re-escalate a call after `compensate_again`, so that it stays listed until its undo succeeds.
 
-        `again` is the decision that released the undo. This says at once what the watchdog says after its deadline.
+        `again` is the decision that dispatched the undo. This sends the watchdog's timeout ahead of its deadline.
         """
         now_ms = self._connection.now_ms()
         event = Timeout(
@@ -148,10 +156,10 @@ class Operator:
     async def compensate_all_again(
         self, call_ids: Iterable[str], *, silence_ms: int = 10_000
     ) -> AsyncIterator[Resolved]:
-        """Compensate many calls again. Yields each call when its compensator has undone it or has given up.
+        """Retry the undos of many calls, and yield each call once it is closed or escalated again.
 
-        If no compensator answers for `silence_ms`, the other calls are yielded in their current states. If a call
-        cannot be compensated again, it is yielded with the reason.
+        If no compensator responds for `silence_ms`, the remaining calls are yielded in their current states. A call
+        that cannot be retried is yielded with the reason.
         """
         ids = iter(call_ids)
         silence = _Silence(silence_ms / 1000)
@@ -164,7 +172,6 @@ class Operator:
                 await end_tasks([task for task in tasks if not task.done()])
 
     async def _undo_and_follow(self, call_id: str, silence: "_Silence") -> Resolved:
-        """Dispatch the compensation again, and follow the call until it is closed or escalated, or nobody answers."""
         with self._connection.watch(call_id) as watch:
             changes = _Changes(watch)
             try:
@@ -187,13 +194,13 @@ class Operator:
     async def done(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
     ) -> AsyncIterator[CommittedDecision]:
-        """Say, in the place of the compensator, that the effect of the call is absent. Yields each decision.
+        """Declare that the call's effect no longer exists, and close the call. Yields each decision.
 
-        The last decision says how the call stands. It is not this operator's if somebody else has closed the call
-        first, or if a late answer has come meanwhile. With `reviewed`, a record from `standing`, it raises
-        CallChangedError if the call has had a late answer or a new epoch since.
+        The last decision gives the call's state. It stems from another client's event if someone else closed the call
+        first, or if a late result arrived meanwhile.
 
-        Raises UsageError if the note is too long.
+        Pass a record from `standing` as `reviewed` to get CallChangedError if the call has since had a late result or a
+        new epoch. Raises UsageError if the note is too long.
         """
         async for committed in self._close(call_id, self._remark(Why.BY_HAND, note), new_id(), reviewed):
             yield committed
@@ -201,20 +208,21 @@ class Operator:
     async def keep(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
     ) -> AsyncIterator[CommittedDecision]:
-        """Say that the effect of the call stays, and close the call. Yields and raises as `done`."""
+        """Declare that the call's effect stays, and close the call. Yields and raises like `done`."""
         async for committed in self._close(call_id, self._remark(Why.KEPT, note), KEPT_EXECUTION_ID, reviewed):
             yield committed
 
     async def _close(
         self, call_id: str, remark: str, execution_id: str, reviewed: CallRecord | None
     ) -> AsyncIterator[CommittedDecision]:
-        """Close a call with an OK. The first OK under a compensation key decides what the call's record says.
+        """Close a call with an OK. The first OK per compensation key determines the recorded resolution.
 
-        1. Send the OK under the live token. It closes the call if the live epoch is newer than the newest late effect.
-        2. Otherwise raise an epoch, with the remark that tells compensators to ignore it, and go back to step 1.
+        1. Send the OK under the live token. It closes the call if the live epoch is newer than the latest late effect.
+        2. Otherwise start a new epoch, with a reason code that makes compensators ignore it, and repeat step 1.
 
-        Step 2 never comes without need. So it always begins a new key, and two operators end up in the same epoch,
-        where the first wins. If each raised an epoch, the loser's stale OK could be the first under their common key.
+        Step 2 runs only when required, so it always creates a new compensation key, and racing operators end up in the
+        same epoch, where the first wins. If each started an epoch, the loser's stale OK could be the first under their
+        shared key.
         """
         with self._connection.watch(call_id) as watch:
             asked = await self._ask_for_state(watch, call_id)
@@ -222,6 +230,7 @@ class Operator:
             if reviewed is not None and _has_changed(reviewed, state):
                 closing = await self._describe_closing(asked)
                 raise CallChangedError(f"call {call_id!r} has changed since it was listed{closing and f' ({closing})'}")
+            # A call with only a reported effect is already closed, so it needs a new epoch before it accepts an OK.
             needs_epoch = not waits_for_a_person(state) and not await self._is_being_closed(asked)
             changes = _Changes(watch)
             for _ in range(_MAX_REQUESTS):
@@ -236,23 +245,24 @@ class Operator:
                     if changes.ending is not answer:
                         yield changes.ending
                     return
+                # After a fence, send the OK. After an ineffective OK, fence, unless another client already has.
                 needs_epoch = not needs_epoch and answer.decision.live_epoch == state.live_epoch
                 state = answer.decision
 
     async def _is_being_closed(self, asked: CommittedDecision) -> bool:
-        """Whether another operator has raised the live epoch of a reported effect, and has not sent the OK yet."""
+        """Whether another operator has started an epoch to close a reported effect, but not yet sent the OK."""
         if asked.decision.live_epoch == asked.decision.committed_epoch:
             return False
         step = await find_last_step(self._connection, asked)
         return step is not None and prepares_keeping(step)
 
     async def _require_unsettled(self, answer: CommittedDecision) -> None:
-        """Raise NothingToResolveError if the answer to a fence says that the call is closed. It names the operator."""
+        """Raise NothingToResolveError if the response shows that the call is already closed."""
         if answer.decision.reason is Reason.ALREADY_COMMITTED:
             raise _nothing_to_resolve(answer.decision, await self._describe_closing(answer))
 
     async def _describe_closing(self, later: CommittedDecision) -> str:
-        """Who has closed the call with an OK. Empty if the call is open, or the log does not tell."""
+        """Describe who closed the call with an OK. Return "" if it is open, or if that is unknown."""
         if later.decision.status is not Status.COMMITTED or later.decision.unsettled:
             return ""
         with suppress(ClusterError):
@@ -262,16 +272,17 @@ class Operator:
         return ""
 
     def _remark(self, why: str, note: str) -> str:
-        """The reason and the signed note, as `new_id` takes them. Raises UsageError if the note is too long."""
+        """Combine the reason code and the signed note for `new_id`. Raises UsageError if the note is too long."""
         detail = signed_note(self._name, note)
         if len(detail) > DETAIL_CHARACTERS:
             raise UsageError(f"the note is too long: with your name it may have {DETAIL_CHARACTERS} characters")
         return f"{why}\n{detail}"
 
     async def _ask_for_state(self, watch: Watch, call_id: str) -> CommittedDecision:
-        """Ask the processor for the state of the call. Raises NoSuchCallError and NothingToResolveError.
+        """Query the call's state. Raises NoSuchCallError or NothingToResolveError.
 
-        A call that may have a reported effect passes, because only the answer to a fence says whether it has one.
+        A call that might have a reported effect is accepted, because only the response to a fence reveals whether it
+        does.
         """
         event = question(call_id, self._name, self._connection.now_ms())
         asked = await ask(self._connection, watch, event, self._answer_timeout_ms)
@@ -283,7 +294,6 @@ class Operator:
         return asked
 
     async def _send_fence(self, watch: Watch, state: Decision, why: str = "") -> CommittedDecision:
-        """Ask as an operator for a new epoch, and return the decision."""
         event = Timeout(
             new_id(why),
             state.call_id,
@@ -296,7 +306,6 @@ class Operator:
         return await ask(self._connection, watch, event, self._answer_timeout_ms)
 
     async def _send_ok(self, watch: Watch, state: Decision, remark: str, execution_id: str) -> CommittedDecision:
-        """Answer OK under the live token, in the place of a compensator, and return the decision."""
         assert state.incarnation is not None, "a call that waits for a person has been opened"
         event = Compensation(
             new_id(remark),
@@ -313,19 +322,18 @@ class Operator:
 
 
 class _Changes(Watch):
-    """Reads a watch, and remembers the call's newest change. A rejection does not say what has overtaken a request."""
+    """Wraps a watch and records the latest state change, since a rejection does not show which event won a race."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
         self.newest: CommittedDecision | None = None
         self.ending: CommittedDecision | None = None
-        """The newest decision that ends an operator's work: it closes the call, or reports another late effect."""
+        """The latest decision that ends the operator's request: it closes the call or reports another late effect."""
 
     def __exit__(self, *_: object) -> None:
-        """The owner of the watch closes it."""
+        """Do nothing: the wrapped watch is closed by its owner."""
 
     async def next(self) -> CommittedDecision:
-        """Wait for the next decision about the call."""
         committed = await self._watch.next()
         if state_after(committed.decision) is not None:
             self.newest = committed
@@ -335,52 +343,51 @@ class _Changes(Watch):
 
 
 class _Silence:
-    """The time since the last answer of a compensator, over all calls."""
+    """An inactivity timeout shared by many calls. A decision about any of them resets it."""
 
     def __init__(self, most_s: float) -> None:
         self._most_s = most_s
         self._heard_s: float | None = None
 
     def begin(self) -> None:
-        """A compensation was dispatched. The time starts with the first one."""
         if self._heard_s is None:
             self._heard_s = asyncio.get_running_loop().time()
 
     async def next_decision(self, watch: Watch) -> CommittedDecision | None:
-        """The next decision about a call, or None if no compensator has answered for too long."""
+        """Return the watch's next decision, or None once the timer expires."""
         clock = asyncio.get_running_loop().time
         while self._heard_s is not None and (left_s := self._heard_s + self._most_s - clock()) > 0:
             try:
                 async with timeout(left_s):
                     committed = await watch.next()
             except TimeoutError:
-                continue  # another call may have been answered meanwhile
+                # Another call may have reset the timer.
+                continue
             self._heard_s = clock()
             return committed
         return None
 
 
 def _waits_since_ms(record: CallRecord) -> int:
-    """The time at which the call was closed. For an open call, the begin of its live epoch."""
     if record.closed_at_ms is None:
         return record.live_since_ms
     return record.closed_at_ms
 
 
 def _may_have_reported_effect(decision: Decision) -> bool:
-    """Whether the call has ended without a success. A late success may then have been reported since."""
+    """Whether the call closed without success, in which case a late success may have been reported since."""
     return decision.status is Status.COMMITTED and decision.committed_outcome is not Outcome.SUCCESS
 
 
 def _has_changed(reviewed: CallRecord, state: Decision) -> bool:
-    """Whether an open call has had a late answer or a new epoch. A failed retry of its undo changes nothing."""
+    """Whether the call has had a late result or a new epoch since review. A failed undo retry does not count."""
     if state.incarnation != reviewed.incarnation:
         return True
     return state.live_epoch != reviewed.live_epoch or (state.unsettled and not reviewed.unsettled)
 
 
 def _nothing_to_resolve(decision: Decision, closing: str = "") -> NothingToResolveError:
-    """The error for a call that needs no operator. `closing` says who has closed it, if that is known."""
+    """`closing` describes who closed the call, if known."""
     if decision.status is not Status.COMMITTED:
         outcome = _OPEN.get(decision.status, "failed")
     elif closing:
@@ -403,10 +410,7 @@ def waits_for_a_person(decision: Decision) -> bool:
 
 
 def is_what_was_wanted(decision: Decision, *, done: bool) -> bool:
-    """Whether the last decision did what the operator asked for.
-
-    With `done` the operator wanted to close the call, and otherwise to have its compensation released again.
-    """
+    """Whether the final decision closed the call (with `done`), or dispatched its undo again (without)."""
     if done:
         return not waits_for_a_person(decision)
     return decision.verdict is Verdict.FENCE and decision.dispatch is not None

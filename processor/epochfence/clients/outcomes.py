@@ -1,10 +1,11 @@
-"""The states of a call, as types. A planner returns them.
+"""The call states that a planner returns. docs/clients/planner.md has a table of them.
 
-Each of them was read from a committed decision, except `Unknown`: no decision was read in time. An unknown outcome is
-not a failure, because the call may have opened, run or committed. Ask again with the same ids.
+Each comes from a committed decision, except `Unknown`: no decision arrived in time. That is not a failure, because the
+call may have opened, run or committed. Retry with the same ids.
 
-`reason` says in a few words why the call was given up. It is for users and models. Two outcomes that differ only in
-their reasons are equal. docs/clients/planner.md has a table of the states.
+A call is *fenced* when a new epoch starts, after which results from older epochs are rejected. A *finishing* call is
+one that is completed, rather than undone, if its outcome is in doubt. `reason` tells users and models why a call was
+aborted, and is ignored in comparisons.
 """
 
 from dataclasses import dataclass, field
@@ -16,11 +17,11 @@ from epochfence.wire.call_uuid import HasUuid
 
 @dataclass(frozen=True, slots=True)
 class Permit(HasUuid):
-    """The call is open. Its `epoch` is live, and its runner may act under it.
+    """The call is open, and its runner may execute the tool under `epoch`.
 
-    `deadline_s` is on the event loop's clock (`loop.time()`, which is monotonic). At the deadline the planner asks for
-    a fence. All answers under this permit carry `execution_id`, so a repeated answer counts once. `opened_here` is
-    False if the call was already open, for instance because this planner opened it before a crash.
+    `deadline_s` is on the event loop's monotonic clock (`loop.time()`). At the deadline the planner requests a fence.
+    Every result sent under this permit carries `execution_id`, so duplicates count once. `opened_here` is False if the
+    call was already open, for instance because this planner opened it before a crash.
     """
 
     call_id: str
@@ -37,15 +38,15 @@ class Permit(HasUuid):
 
     @property
     def token(self) -> FenceToken:
-        """The token that every answer carries."""
+        """The fencing token that every result must carry."""
         return FenceToken(self.incarnation, self.epoch)
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The tool succeeded, and this is the call's final answer.
+    """The tool succeeded, and `payload` is the call's final result.
 
-    `unsettled`: the effect of another epoch is being undone.
+    `unsettled`: the effect of another epoch is still being undone.
     """
 
     call_id: str
@@ -54,20 +55,20 @@ class Committed:
     payload: bytes
     unsettled: bool = False
     seq: int = field(default=0, compare=False, repr=False, kw_only=True)
-    """The number of the decision with this answer in the call's partition."""
+    """The sequence number of the committing decision in the call's partition."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeptAnswer(Committed):
-    """A finishing call has answered after its fence. Its result was rejected, and the fence has kept its effect.
+    """A finishing call returned after it was fenced. The processor rejected the result, but the effect was kept.
 
-    It is a `Committed`, because its answer is final and its effect can be rolled back like that of any success.
+    Subclasses `Committed`, because the result is final and the effect can be rolled back like any other success.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The tool failed without an effect, and this is the call's final answer. `payload` comes from the tool."""
+    """The tool failed without an effect, and the failure is final. `payload` comes from the tool."""
 
     call_id: str
     incarnation: int
@@ -75,12 +76,12 @@ class Failed:
     payload: bytes | None
     unsettled: bool = False
     seq: int = field(default=0, compare=False, repr=False, kw_only=True)
-    """The number of the decision with this answer in the call's partition."""
+    """The sequence number of the committing decision in the call's partition."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compensated:
-    """The call was fenced, and its compensator has answered that the effect is absent."""
+    """The call was fenced, and its compensator has confirmed that no effect remains."""
 
     call_id: str
     incarnation: int
@@ -91,7 +92,7 @@ class Compensated:
 
 @dataclass(frozen=True, slots=True)
 class Compensating:
-    """The call is fenced, and no result will be accepted. Its compensation is released and not done yet."""
+    """The call is fenced, and no result will be accepted. Its undo is dispatched but has not completed."""
 
     call_id: str
     incarnation: int
@@ -101,21 +102,21 @@ class Compensating:
 
 @dataclass(frozen=True, slots=True)
 class UnderWay(Compensating):
-    """A finishing call is fenced, and nothing is undone. If its answer still comes, the fence keeps its effect."""
+    """A finishing call is fenced, but is not being undone. If its result still arrives, the effect is kept."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """The call was ended before it opened. The tool did not run."""
+    """The call was cancelled before it opened. The tool did not run."""
 
     call_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Escalated:
-    """No epochs are left, so an operator must resolve the call (`epochfence resolve`).
+    """The call has used up its epochs, so an operator must resolve it (`epochfence resolve`).
 
-    A late OK of the compensator still commits it.
+    A late OK from the compensator still commits it.
     """
 
     call_id: str
@@ -126,15 +127,15 @@ class Escalated:
 
 @dataclass(frozen=True, slots=True)
 class Kept(Escalated):
-    """The call was given up, and an operator has decided that its effect stays (`epochfence resolve --keep`).
+    """The call was aborted, and an operator decided to keep its effect (`epochfence resolve --keep`).
 
-    It is an `Escalated`, so a program that does not know this class never takes the effect for undone.
+    Subclasses `Escalated`, so that code unaware of this class never assumes that the effect was undone.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """No committed decision came in time. `why` is for an operator. Ask again with the same ids."""
+    """No committed decision arrived in time. `why` is a diagnostic message. Retry with the same ids."""
 
     call_id: str
     why: str
@@ -144,7 +145,6 @@ CallOutcome = Committed | Failed | Compensated | Compensating | Cancelled | Esca
 """The states in which a planner has nothing more to do."""
 
 Answer = Permit | CallOutcome
-"""The answer to a planner's event: the call is open, or in one of the other states."""
 
 _STATES = {
     Committed: State.DONE,
@@ -160,7 +160,7 @@ _STATES = {
 
 
 def state_of(outcome: Committed | Failed | Compensated | Compensating | Cancelled | Escalated) -> State:
-    """An outcome in plain words."""
+    """Map an outcome to its user-facing `State`."""
     if getattr(outcome, "unsettled", False):
         return State.BEING_UNDONE
     return _STATES[type(outcome)]

@@ -1,7 +1,11 @@
-"""The planner opens calls, waits for committed decisions, and asks for a fence at the deadline.
+"""The planner: the client that opens tool calls and waits for their outcomes.
 
-The planner's clock only decides when to ask. The outcome of a call always comes from a committed decision. If none was
-read, the outcome is `Unknown`, not a failure.
+Each request appends an event to the log and waits for the processor's decision on it. An open call yields a `Permit`.
+At its deadline the planner requests a *fence*: a new epoch, which invalidates late results and triggers an undo or a
+replay.
+
+The local clock only determines when to make that request. Outcomes always come from committed decisions. Without one,
+the outcome is `Unknown`, not a failure.
 """
 
 import asyncio
@@ -49,7 +53,6 @@ GATEWAY = "gateway"
 
 
 def _member(kind: type[Choice], name: str, value: str) -> Choice:
-    """The member of an enum that has this value. Raises UsageError."""
     try:
         return kind(value)
     except ValueError:
@@ -58,15 +61,15 @@ def _member(kind: type[Choice], name: str, value: str) -> Choice:
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """The rules for a fenced call.
+    """Recovery options for a call whose outcome is in doubt.
 
-    - `policy`: COMPENSATE, or REPLAY under the next epoch. REPLAY needs an idempotency key, and the tool must honour
-      it.
-    - `orphans`: the treatment of a late success. COMPENSATE is the default and safe with every compensator. Use REPORT
-      only if the OK of the compensator is final, because the resource remembers the token (FenceGuard).
+    - `policy`: COMPENSATE undoes the call. REPLAY reruns it in the next epoch, and requires an idempotency key that the
+      tool honours.
+    - `orphans`: how to handle a late success. The default, COMPENSATE, is always safe. Use REPORT only if no write can
+      land after the undo, because the backend checks tokens (FenceGuard).
     - `max_epochs`: 2 to 100.
 
-    A policy or a treatment may also be given by its name, such as "REPLAY". Raises UsageError for any other value.
+    `policy` and `orphans` also accept names, such as "REPLAY". Any other value raises UsageError.
 
     Example:
 
@@ -88,7 +91,7 @@ class Terms:
     max_epochs: int = 8
 
     def __post_init__(self) -> None:
-        # A compiled event takes only members of these enums.
+        # The compiled event classes accept only enum members, not strings.
         object.__setattr__(self, "policy", _member(Policy, "policy", self.policy))
         object.__setattr__(self, "orphans", _member(Orphans, "orphans", self.orphans))
 
@@ -96,7 +99,7 @@ class Terms:
 def _in_connection_loop(
     method: "Callable[Concatenate[Planner, Parameters], Coroutine[Any, Any, Value]]",
 ) -> "Callable[Concatenate[Planner, Parameters], Coroutine[Any, Any, Value]]":
-    """Let a method be called from any event loop of the process. It runs in the connection's loop."""
+    """Run the decorated method in the connection's event loop, whichever loop calls it."""
 
     @wraps(method)
     async def called(self: "Planner", /, *args: Parameters.args, **named: Parameters.kwargs) -> Value:
@@ -110,24 +113,22 @@ def _in_connection_loop(
 
 
 class Planner:
-    """Opens calls and follows them to their ends. Thousands of calls may share one connection.
+    """Opens calls and waits for their outcomes. Thousands of calls may share one connection.
 
-    It may be used from every event loop of the process. The function of a tool runs in the loop that has called `run`.
+    Usable from any event loop in the process. A tool runs in the loop that called `run`. Use the planner as an async
+    context manager: on exit it waits for running tools (see `close`).
 
-    - `name`: the source of its events, and the runner of the calls that it runs itself. All processes of one agent have
-      the same name. If several of them ask for a call, one runs it.
-    - `answer_timeout_ms`: time to wait for a decision before the answer is `Unknown`.
-    - `compensated_elsewhere`: other processes undo the tools. Then there is no warning about a missing compensator.
+    - `name`: the `source` of its events, and the runner of the tools that it runs itself. All replicas of an agent
+      share a name. If several request the same call, only one runs it.
+    - `answer_timeout_ms`: how long to wait for a decision before returning `Unknown`.
+    - `compensated_elsewhere`: suppresses the missing-compensator warning when other processes run the undos.
 
-    Use it as an async context manager. At its end it waits for running tools (see `close`).
-
-    If a call with the same id exists, its answer is returned. So a program that resumes asks again with the same ids.
-    If the cluster does not answer, the outcome is `Unknown`. Every method may raise:
-
-    - CallConflictError if the call_id belongs to another call
+    Reusing a call_id returns the existing call's outcome, so a program resumes by repeating its requests. If the
+    cluster is unavailable, the outcome is `Unknown`. Any method may raise:
+    - CallConflictError if the call_id belongs to a different call
     - CallRefusedError if a value is out of range, too large or too old
-    - NoSuchCallError if the call was never opened, or is forgotten
-    - LogError if the log contradicts itself
+    - NoSuchCallError if the call was never opened, or has expired
+    - LogError if the log is inconsistent
 
     Example:
 
@@ -178,13 +179,13 @@ class Planner:
 
     @_in_connection_loop
     async def close(self, grace_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """Wait for the running tools, so that their answers reach the log.
+        """Wait for running tools, so that their results reach the log.
 
-        After `grace_ms` they are cancelled and answered UNKNOWN. Their effects are then undone.
+        After `grace_ms` they are cancelled and reported as UNKNOWN, which causes their effects to be undone.
         """
         await self._tools.close(grace_ms)
 
-    # ---- step by step ---------------------------------------------------------------------------------------------
+    # ---- individual protocol steps -----------------------------------------------------------------------------------
 
     @_in_connection_loop
     async def open(
@@ -199,46 +200,41 @@ class Planner:
         terms: Terms | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> Answer:
-        """Append the call and wait for the decision.
+        """Open a call and return its Permit. If the id already exists, return that call's state.
 
-        Returns a Permit, or the state of the call if this id already exists.
-
-        - `call_id`: see `epochfence.clients.call_ids`. The default is a new id.
+        - `call_id`: see `epochfence.clients.call_ids`. Defaults to a new id.
         - `timeout_ms`: 1 ms to 30 days.
-        - `runner`: the runner of the tool. It acts on the committed dispatch, not on this answer.
-        - `labels`: texts to search for, such as an order's number.
+        - `runner`: the client that runs the tool. It acts on the committed dispatch, not on this return value.
+        - `labels`: searchable strings, such as an order number.
         """
         call = self._tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
         return await self._ask(call)
 
     @_in_connection_loop
     async def complete(self, permit: Permit, payload: Body) -> Answer:
-        """Answer, as the tool's runner, that the tool succeeded. A repeated answer with the same permit counts once."""
+        """Report, as the tool's runner, that the tool succeeded. Idempotent for the same permit."""
         return await self._answer(permit, Outcome.SUCCESS, as_bytes(payload))
 
     @_in_connection_loop
     async def fail(self, permit: Permit, payload: Body = None) -> Answer:
-        """Answer that the tool failed, had no effect, and cannot have one later."""
+        """Report that the tool failed, had no effect, and cannot have one later."""
         return await self._answer(permit, Outcome.FAILURE, as_payload(payload))
 
     @_in_connection_loop
     async def give_up(self, permit: Permit, payload: Body = None) -> Answer:
-        """Answer that the tool may have had an effect. The epoch is fenced."""
+        """Report that the outcome is unknown, so the tool may have had an effect. This fences the epoch."""
         return await self._answer(permit, Outcome.UNKNOWN, as_payload(payload), "given up")
 
     @_in_connection_loop
     async def timeout(self, permit: Permit) -> Answer:
-        """Ask for the fence of the permit's epoch.
-
-        With policy REPLAY, the answer may be the Permit of the next epoch.
-        """
+        """Request that the permit's epoch be fenced. With policy REPLAY, this may return the next epoch's Permit."""
         return await self._ask(timeout_of(permit, self.name, self._connection.now_ms()))
 
     @_in_connection_loop
     async def cancel(self, call_id: str) -> Answer:
-        """End the call. If it is open, it is compensated. If it is not open yet, its tool will never run.
+        """Cancel a call. If it is open, it is compensated. If it has not opened yet, its tool will never run.
 
-        If the call was replayed, this ends its live epoch.
+        If the call was replayed, its live epoch is cancelled.
         """
         must_be(str, call_id=call_id)
         answer = await self._end_epoch(call_id, 1, None)
@@ -247,21 +243,17 @@ class Planner:
         return answer
 
     async def _end_epoch(self, call_id: str, epoch: int, incarnation: int | None) -> Answer:
-        """Send a Timeout with the cause CANCELLED for this epoch. Returns the state of the call after its decision."""
         now_ms = self._connection.now_ms()
         return await self._ask(Timeout(new_id(), call_id, epoch, incarnation, Cause.CANCELLED, self.name, now_ms))
 
     @_in_connection_loop
     async def resume(self, call_id: str) -> Answer:
-        """The state of a call when only its id is known, such as after a crash.
-
-        This changes nothing and scans no log.
-        """
+        """Return a call's state by id, for example after a crash, without changing it or scanning the log."""
         return await self._ask(self._question(call_id))
 
     @_in_connection_loop
     async def wait(self, permit: Permit) -> CallOutcome:
-        """Wait for the call's end, wherever its tool runs. At the permit's deadline, ask for the fence."""
+        """Wait for the call's outcome, wherever its tool runs. Request a fence at the permit's deadline."""
         with self._history(permit.call_id) as history:
             answer = await history.ask(self._question(permit.call_id), self._answer_timeout_ms)
             if not isinstance(answer, Permit):
@@ -272,9 +264,9 @@ class Planner:
 
     @_in_connection_loop
     async def settled(self, call_id: str, within_ms: int) -> CallOutcome | Permit:
-        """Wait until the call is settled: it is committed and not unsettled, cancelled, or escalated.
+        """Wait until the call is cancelled, escalated, or committed with no undo pending.
 
-        After `within_ms` the current state is returned.
+        Returns the current state if `within_ms` elapses first.
         """
         loop = asyncio.get_running_loop()
         until_s = loop.time() + within_ms / 1000
@@ -291,7 +283,7 @@ class Planner:
                 return Unknown(call_id, str(error))
             return answer
 
-    # ---- all at once ----------------------------------------------------------------------------------------------
+    # ---- complete calls ----------------------------------------------------------------------------------------------
 
     @_in_connection_loop
     async def call(
@@ -308,7 +300,7 @@ class Planner:
     ) -> CallOutcome:
         """Have a gateway run the tool, and wait for the outcome.
 
-        At the deadline, ask for the fence. For arguments see `open`.
+        Requests a fence at the deadline. See `open` for the arguments.
         """
         call = self._tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
         with self._history(call.call_id) as history:
@@ -330,14 +322,16 @@ class Planner:
         terms: Terms | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> CallOutcome:
-        """Run the tool in this process, and wait for the outcome. When the call is open, `function` gets a ToolRun.
+        """Open a call, run `function` in this process with a ToolRun, and wait for the outcome.
 
-        If the tool runs longer than its deadline, it goes on. Its late answer is sent, rejected and recorded. If this
-        method is cancelled, the call still opens, its tool runs, and it is fenced at its deadline.
+        A tool that overruns its deadline keeps running; its late result is sent, rejected and recorded. If this method
+        is cancelled, the call still opens, the tool runs, and the deadline is enforced.
 
-        The same ids mean the same call, and it does not run twice (see `call_state.holder`). If another planner may be
-        running the tool, or has died, this method waits, and asks for the fence at the deadline. With `idempotent`, it
-        runs the tool again. Raises UsageError if the function's answer could never be sent.
+        The same call_id does not run twice (see `protocol.conventions.right_to_start`). If another planner may have
+        started the tool, even one that has since died, this method waits and requests a fence at the deadline. With
+        `idempotent`, it runs the tool again instead.
+
+        Raises UsageError if the function's return type cannot be serialized.
         """
         must_be_function(function)
         name = tool or _name_of(function)
@@ -356,7 +350,7 @@ class Planner:
         return await home.do(self._run(call, function, idempotent))
 
     async def _run(self, call: ToolCall, function: ToolFunction, idempotent: bool) -> CallOutcome:
-        """Open, run and follow the call in a task of its own. If this is cancelled, the task goes on."""
+        """Run the call in a shielded task, which outlives a cancelled caller."""
         await require_right_to_write(self._connection, Result)
         history = self._history(call.call_id)
         task = asyncio.create_task(self._open_and_follow(self._call_run(history), call, function, idempotent))
@@ -373,34 +367,30 @@ class Planner:
     async def _open_and_follow(
         self, call_run: CallRun, call: ToolCall, function: ToolFunction, idempotent: bool
     ) -> CallOutcome:
-        """Open the call, run its tool if this planner may, and follow the call to its end."""
         answer = await call_run.open(call, function, idempotent=idempotent)
         if not isinstance(answer, Permit):
             return answer
         return await call_run.to_the_end(answer)
 
     def _history(self, call_id: str) -> CallHistory:
-        """Begin to watch the decisions about a call. The caller closes the result."""
+        """Subscribe to a call's decisions. The caller must close the returned history."""
         return CallHistory(self._connection, call_id)
 
     def _call_run(self, history: CallHistory) -> CallRun:
-        """The object that follows one call of this planner, on a history that began before the call opened."""
         return CallRun(self._connection, history, self.name, self._answer_timeout_ms, self._tools)
 
-    # ---- asking ---------------------------------------------------------------------------------------------------
+    # ---- building and submitting events ------------------------------------------------------------------------------
 
     async def _ask(self, event: Event) -> Answer:
-        """Append an event. Returns the state of its call after the decision, or Unknown if none comes in time."""
+        """Append an event. Return the call's resulting state, or Unknown if no decision arrives in time."""
         with self._history(event.call_id) as history:
             return await history.ask(event, self._answer_timeout_ms)
 
     def _question(self, call_id: str) -> Timeout:
-        """An event that changes nothing, and whose decision has the state of the call."""
         must_be(str, call_id=call_id)
         return question(call_id, self.name, self._connection.now_ms())
 
     async def _answer(self, permit: Permit, outcome: Outcome, payload: bytes | None, why: str = "") -> Answer:
-        """Send a Result under the permit. `why` is the reason of an unknown outcome."""
         return await self._ask(result_of(permit, outcome, payload, self.name, self._connection.now_ms(), why))
 
     def _tool_call(
@@ -414,7 +404,7 @@ class Planner:
         terms: Terms | None,
         labels: Mapping[str, str] | None,
     ) -> ToolCall:
-        """The event that opens a call. Raises UsageError for a value of a wrong type or out of range."""
+        """Validate the arguments and build the event that opens a call."""
         terms = terms or self._terms
         if call_id is None:
             call_id = mint()
@@ -444,17 +434,13 @@ class Planner:
 
 
 def _name_of(function: ToolFunction) -> str:
-    """The name of a function, also inside a `partial`. It is empty for an object without one."""
     if isinstance(function, partial):
         function = function.func
     return getattr(function, "__name__", "")
 
 
 def _mark_error_as_seen(ended: "asyncio.Task[Any]") -> None:
-    """Read the error of a task whose caller was cancelled.
-
-    Otherwise asyncio logs that the error was never retrieved.
-    """
+    """Prevent asyncio's "exception was never retrieved" message for a task whose caller was cancelled."""
     if not ended.cancelled():
         ended.exception()
 

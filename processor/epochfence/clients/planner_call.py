@@ -1,9 +1,11 @@
-"""Follows a planner's call to its end, and runs the planner's own tools.
+"""Drive one planner call from opening to outcome, and run its tool in this process.
 
-Several planners may ask for the same call, and only one of them may start its tool. That one has the *right to start*.
-The right belongs to an event: to the ToolCall if it was decided while its sender still waited, and otherwise to a later
-question. `holder` finds that event in the call's decisions. `ABANDONED` has the events of this process whose callers
-have left, so that the next caller can take their right over.
+Several planners may request the same call, but only the one with the *right to start* may run the tool. The right
+belongs to an event: the opening ToolCall if it was decided while its sender was still waiting, and otherwise the first
+state query that claims it. See `protocol.conventions.right_to_start`. If a caller stops waiting, its event ids go to
+`ABANDONED_START_RIGHTS`, so that the next caller in this process can inherit the right.
+
+A `Permit` represents an open call's current epoch. To *fence* the call is to start a new epoch, which invalidates it.
 """
 
 import asyncio
@@ -44,14 +46,14 @@ log = Log()
 
 
 def timeout_of(permit: Permit, source: str, now_ms: int) -> Timeout:
-    """The event that asks the processor to end the permit's epoch."""
+    """Build the event that asks the processor to fence the permit's epoch."""
     return Timeout(new_id(), permit.call_id, permit.epoch, permit.incarnation, Cause.DEADLINE, source, now_ms)
 
 
 def result_of(
     permit: Permit, outcome: Outcome, payload: bytes | None, source: str, now_ms: int, why: str = ""
 ) -> Result:
-    """The event that answers under the permit. `why` is the reason of an unknown outcome."""
+    """Build the event that reports a tool's outcome. `reason` explains an unknown outcome."""
     return Result(
         new_id(why),
         permit.call_id,
@@ -66,7 +68,7 @@ def result_of(
 
 
 async def next_until(watch: Watch, until_s: float) -> CommittedDecision | None:
-    """The next decision, or None if there is none until `until_s` on the event loop's clock."""
+    """Return the next decision, or None at `deadline_s` on the event loop's clock."""
     try:
         async with timeout_at(until_s):
             return await watch.next()
@@ -75,11 +77,12 @@ async def next_until(watch: Watch, until_s: float) -> CommittedDecision | None:
 
 
 def next_now(watch: Watch) -> CommittedDecision | None:
-    """The next decision if it has come already, and otherwise None. This never waits.
+    """Return the next decision if it has already arrived, otherwise None.
 
-    It runs the watch's coroutine by hand for one step, which ends it if a decision is there.
+    Steps the `next()` coroutine manually: it completes without suspending if a decision is ready.
     """
-    if getattr(watch, "would_wait", False):  # a watch of the user's own class cannot tell
+    # An optional shortcut, which user-defined watches may not provide.
+    if getattr(watch, "would_wait", False):
         return None
     waiting = watch.next()
     try:
@@ -91,19 +94,18 @@ def next_now(watch: Watch) -> CommittedDecision | None:
 
 
 def may_have_unused_right(opening: DecisionFacts) -> bool:
-    """Whether nobody may have started the tool of the call that this decision has opened.
+    """Whether the planner that opened a call may never have started its tool.
 
-    That is so if the call was decided too late for its sender, or if its sender was a caller in this process that has
-    left.
+    True if the decision came too late for the sender, or if the sender was in this process and stopped waiting.
     """
     holder_id = holder([opening])
     return holder_id is None or ABANDONED.has(holder_id)
 
 
 async def take_unused_right(connection: Connection, call_id: str, source: str, within_ms: int) -> Permit | None:
-    """Ask for the right to start the tool of an open call, and return the call's permit if this caller gets it.
+    """Try to claim the right to start an open call's tool, and return the permit on success.
 
-    None if the call is not in its first epoch, if a planner has the right, or if that is not known within `within_ms`.
+    Returns None if the call is past its first epoch, another planner has the right, or `timeout_ms` elapses.
     """
     asked = question(call_id, source, connection.now_ms(), asking_id())
     with CallHistory(connection, call_id) as history:
@@ -120,7 +122,7 @@ async def take_unused_right(connection: Connection, call_id: str, source: str, w
 
 
 class RunningTools:
-    """The tools of a planner that still run, also if their callers no longer wait."""
+    """Owns a planner's tool tasks, including those whose callers have stopped waiting."""
 
     def __init__(self, connection: Connection, source: str, compensated_elsewhere: bool) -> None:
         self._connection = connection
@@ -130,7 +132,7 @@ class RunningTools:
         self._slots = Bulkhead()
 
     def start(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
-        """Run the tool in a task, and send its answer."""
+        """Run the tool and report its result, in a background task."""
         self._missing.look_for(run.tool)
         self.keep(asyncio.get_running_loop().create_task(self._run(function, run, permit)))
 
@@ -140,12 +142,12 @@ class RunningTools:
         return list(self._tasks)
 
     def keep(self, task: "asyncio.Task[Any]") -> None:
-        """Keep a task until it ends. `close` waits for it."""
+        """Hold a reference to the task until it finishes, and make `close` wait for it."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
-        """Run work in a task that `close` waits for. Its error is only for the tasks that await it."""
+        """Start a task that `close` waits for. Its exception is visible only to those who await it."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._forget_spawned)
@@ -153,13 +155,11 @@ class RunningTools:
         return task
 
     def _forget_spawned(self, task: "asyncio.Task[Any]") -> None:
-        """Drop a task of `spawn` that has ended, and mark its error as seen."""
         self._tasks.discard(task)
         if not task.cancelled():
             task.exception()  # otherwise asyncio logs the error of a task that nobody has awaited
 
     async def _run(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
-        """Run the tool and send its answer. If the log refuses the answer, that is only logged."""
         try:
             await self._run_and_answer(function, run, permit)
         except EpochfenceError as error:
@@ -167,11 +167,11 @@ class RunningTools:
             log.error("a tool's answer did not reach the log", call_id=run.call_id, why=str(error))
 
     async def _run_and_answer(self, function: ToolFunction, run: ToolRun, permit: Permit) -> None:
-        """Run the tool, and send its answer until the log has it. A cancelled tool is answered UNKNOWN."""
+        """Run the tool and send its result, retrying until it is acknowledged."""
         try:
             outcome, payload, why = await self._run_in_slot(function, run)
         except asyncio.CancelledError:
-            # The planner is closed. This answer is the only sign that the tool may have had an effect.
+            # The planner is closing. Still report UNKNOWN: it is the only sign that the tool may have had an effect.
             log.warning(
                 "a tool was cancelled or abandoned, so its outcome is unknown", tool=run.tool, call_id=run.call_id
             )
@@ -195,7 +195,7 @@ class RunningTools:
             return await run_tool(freeing_slot(function, slot), run, messages=messages)
 
     async def _wait_for_slot(self, slot: Slot, run: ToolRun) -> bool:
-        """Returns whether the tool has got its slot in time, and its call is still open then."""
+        """Wait for a thread slot. Return True if it was granted in time and the call was not fenced meanwhile."""
         loop = asyncio.get_running_loop()
         if not await slot.wait(run.deadline_s - loop.time()):
             return False
@@ -209,28 +209,26 @@ class RunningTools:
         return isinstance(state, Permit) and state.token == run.token and loop.time() < run.deadline_s
 
     async def answer_too_large(self, permit: Permit) -> None:
-        """Answer UNKNOWN in place of an answer that is too large.
-
-        The planner cannot get the success, so it is undone.
-        """
+        """Report UNKNOWN instead of an oversized result. The planner cannot receive it, so the call is undone."""
         unknown = result_of(permit, Outcome.UNKNOWN, None, self._source, self._connection.now_ms(), Why.SIZE)
         await retry(lambda: self._connection.append(unknown))
 
     async def close(self, grace_ms: int) -> None:
-        """Wait for all tools. After `grace_ms` the others are cancelled and answered UNKNOWN.
+        """Wait for all tools. Those still running after `grace_ms` are cancelled and reported as UNKNOWN.
 
-        A plain function in a thread cannot be cancelled, so this waits for it.
+        A function in a thread cannot be cancelled, so this waits for it regardless.
         """
         loop = asyncio.get_running_loop()
         caller = asyncio.current_task()
         until_s = loop.time() + grace_ms / 1000
-        while (others := self._tasks - {caller}) and loop.time() < until_s:  # an opening call may start one
+        # Loop, because a call that is still opening may add a task.
+        while (others := self._tasks - {caller}) and loop.time() < until_s:
             await asyncio.wait(others, timeout=until_s - loop.time())
         await end_tasks(self._tasks - {caller})
 
 
 class CallRun:
-    """Follows one call of a planner to its end. `history` began before the call was opened."""
+    """Drives one call to its outcome. `history` must be watching before the call is opened."""
 
     def __init__(
         self, connection: Connection, history: CallHistory, source: str, answer_timeout_ms: int, tools: RunningTools
@@ -243,15 +241,14 @@ class CallRun:
         self._to_run: tuple[ToolFunction, ToolCall] | None = None
         """The function and the call, if this planner runs the tool."""
         self._own_ids: set[str] = set()
-        """The event_ids of the timeouts and the execution_ids of the tools of this object."""
+        """The event_ids of the timeouts sent, and the execution_ids of the tools started, by this driver."""
 
-    # ---- a tool that runs here --------------------------------------------------------------------------------------
+    # ---- starting the tool -------------------------------------------------------------------------------------------
 
     async def open(self, call: ToolCall, function: ToolFunction | None, *, idempotent: bool) -> Answer:
-        """Open the call, and start its tool if this planner has the right to start it, or if it is `idempotent`.
+        """Open the call and return its state. Start the tool if this planner has the right, or if `idempotent`.
 
-        Without `function`, only `has_started` becomes true, and the caller must start the tool at once. Returns the
-        state of the call.
+        If `function` is None, only `has_started` is set, and the caller must then start the tool immediately.
         """
         self._to_run = None if function is None else (function, call)
         own_event_ids = {call.event_id}
@@ -270,18 +267,20 @@ class CallRun:
                     if is_ours:
                         return await self._start_unless_fenced(answer)
                     return answer
+                # No event holds the right yet. Claim it, then check which claim was first.
                 asked = question(call.call_id, self._source, self._connection.now_ms(), asking_id())
                 own_event_ids.add(asked.event_id)
                 answer = await self._history.ask(asked, self._answer_timeout_ms)
             return answer
         finally:
             if answer is None or isinstance(answer, Unknown):
+                # One of our events may hold the right, or get it later. Let the next caller use it.
                 ABANDONED.leave(own_event_ids)
 
     async def _right_holder(self, permit: Permit) -> str | None:
-        """The event_id that has the right to start the tool under this permit, or None if no event has it yet.
+        """Return the event_id that holds the right to start, or None if it is unclaimed.
 
-        If the call is not for this planner to start, the result is a text that is no event's id.
+        If this planner is not eligible to start the call, returns a sentinel that matches no event_id.
         """
         decisions = await self._history.from_first_decision()
         first_dispatch = decisions[0].released if decisions else None
@@ -290,7 +289,7 @@ class CallRun:
         return holder(decisions)
 
     async def _start_unless_fenced(self, permit: Permit) -> Answer:
-        """Start the tool, unless a decision that is already here has changed the call."""
+        """Start the tool, unless an already received decision has invalidated the permit."""
         while (committed := next_now(self._history)) is not None:
             if _ends_permit(committed.decision, permit):
                 return await self._history.standing(committed)
@@ -298,12 +297,11 @@ class CallRun:
         return permit
 
     def start(self, call: ToolCall, function: ToolFunction, permit: Permit, attempt: int) -> None:
-        """Start the tool of an open call, for a caller that has got the right to do so."""
+        """Start the tool of an open call. The caller must already hold the right to start."""
         self._to_run = function, call
         self._start(permit, attempt)
 
     def _start(self, permit: Permit, attempt: int) -> None:
-        """Note the permit's execution as this planner's own, and start the tool if this object has its function."""
         self._own_ids.add(permit.execution_id)
         if self._to_run is None:
             return
@@ -320,7 +318,7 @@ class CallRun:
         )
         self._tools.start(function, run, permit)
 
-    # ---- to the end -------------------------------------------------------------------------------------------------
+    # ---- waiting for the outcome -------------------------------------------------------------------------------------
 
     @property
     def has_started(self) -> bool:
@@ -328,12 +326,10 @@ class CallRun:
         return bool(self._own_ids)
 
     async def to_the_end(self, permit: Permit, deadline_s: Callable[[], float] | None = None) -> CallOutcome:
-        """Follow the call until it is not open any more. `deadline_s` gives a deadline that may move.
+        """Wait until the call is no longer in flight. `get_deadline_s` supplies an extendable deadline.
 
-        1. Each decision is read as it comes. A decision that does not change the live epoch has no effect here.
-        2. At the deadline, the planner asks for the fence. The answer is a decision like any other.
-        3. With REPLAY, a decision may release a new CALL epoch. The planner whose event raised the epoch runs the tool.
-           So only one planner runs it.
+        At the deadline, request a fence and keep waiting for its decision. With policy REPLAY, that decision may
+        dispatch the call again in a new epoch. Only the planner whose event caused the new epoch reruns the tool.
         """
         until_s = permit.deadline_s if deadline_s is None else deadline_s()
         is_fence_asked = False
@@ -363,10 +359,7 @@ class CallRun:
             return Unknown(permit.call_id, str(error))
 
     def _is_too_large(self, decision: Decision, permit: Permit) -> bool:
-        """Whether the answer of this planner under this permit was too large.
-
-        A late answer of an older epoch does not count.
-        """
+        """Only the result under this permit counts, not a late one from an older epoch."""
         ours = decision.execution_id == permit.execution_id and decision.execution_id in self._own_ids
         return ours and decision.reason is Reason.OVERSIZED
 
@@ -377,7 +370,7 @@ class CallRun:
         await _within(self._answer_timeout_ms / 1000, self._connection.append(event))
 
     def _run_replay(self, decision: Decision, permit: Permit) -> None:
-        """Start the tool again if this decision releases a new CALL epoch that this planner's event has raised."""
+        """Rerun the tool if this planner's own event caused a new CALL dispatch."""
         dispatch = decision.dispatch
         raised_by_us = decision.input.event_id in self._own_ids or decision.execution_id in self._own_ids
         if self._to_run is not None and dispatch is not None and dispatch.action is Action.CALL and raised_by_us:
@@ -385,7 +378,6 @@ class CallRun:
 
 
 def _ends_permit(decision: Decision, permit: Permit) -> bool:
-    """Whether the decision has changed the call, so that the permit is not valid any more."""
     if decision.status is None:
         return False
     under_permit = (decision.incarnation, decision.live_epoch) == permit.token
@@ -393,7 +385,6 @@ def _ends_permit(decision: Decision, permit: Permit) -> bool:
 
 
 async def _within(timeout_s: float, action: Coroutine[Any, Any, object]) -> None:
-    """Await the append of an event. Raises ClusterError if it takes longer than `timeout_s`."""
     try:
         async with timeout(timeout_s):
             await action

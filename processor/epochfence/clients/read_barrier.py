@@ -1,9 +1,10 @@
-"""Lets a client wait until it has read every decision that was committed before now.
+"""Wait until a reader has applied every decision committed so far.
 
-1. Ask the log for the end of each partition. Callers share a request, but only one that is sent after they have come.
-2. Wait until the reader has reached these ends.
+1. Fetch each partition's end offset. Concurrent callers share a request, but only one sent after they started waiting,
+   since an earlier request could return stale offsets.
+2. Wait for the reader to reach those offsets.
 
-So a replica that has just started, or that lags in a burst, knows all that another replica has told its caller.
+This lets a newly started or lagging replica see everything that another replica has already reported to a caller.
 """
 
 import asyncio
@@ -14,12 +15,12 @@ from epochfence.clients.connections.log_reader import Batch
 
 
 class ReadBarrier:
-    """The barrier of one reader. `ask_for_ends` is its connection's `LogReader.committed_ends`."""
+    """The barrier for one reader, which reports its progress through `advance`."""
 
     def __init__(self, ask_for_ends: Callable[[], Awaitable[Mapping[int, int]]]) -> None:
         self._ask_for_ends = ask_for_ends
         self._request_ended: asyncio.Event | None = None
-        """Set at the end of the open request. It wakes all callers at once, so their events stay in one batch."""
+        """Set when the in-flight request ends. Waking all callers together keeps their next events in one batch."""
         self._requests = 0
         self._answered_request = 0
         self._ends: Mapping[int, int] = {}
@@ -29,19 +30,19 @@ class ReadBarrier:
         self._moved = asyncio.Event()
 
     def advance(self, batch: Batch) -> None:
-        """Note that the reader has applied this batch."""
+        """Record that the reader has applied this batch."""
         for number, offset in batch.read_to.items():
             self._read_to[number] = max(offset, self._read_to.get(number, 0))
         self._has_caught_up |= batch.caught_up
         self._moved.set()
 
     def close(self) -> None:
-        """Note that the reader has ended."""
+        """Record that the reader has stopped, and wake the waiting callers."""
         self._is_closed = True
         self._moved.set()
 
     async def wait(self) -> None:
-        """Take both steps. Raises ClusterError if the log does not answer, and ConnectionClosedError."""
+        """Wait for the reader. Raises ClusterError if the log is unavailable, or ConnectionClosedError."""
         earlier_requests = self._requests
         while self._answered_request <= earlier_requests:
             if self._request_ended is None:

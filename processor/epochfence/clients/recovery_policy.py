@@ -1,7 +1,7 @@
-"""The choices that a compensator leaves to its policy: when an undo is retried, and what else open calls need.
+"""Hooks that customize a `Compensator`: retry delays, alert delivery and shutdown.
 
-This class is the default. It adds no work, and leaves an escalated call to an operator. A fence gives its compensator
-`calls.recovery.CallRecovery`, which also recovers the calls that other processes have abandoned.
+This base class is the default: it adds no work and leaves escalated calls to an operator. A `Fence` uses the subclass
+`calls.recovery.CallRecovery`, which also recovers calls abandoned by other processes.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -11,28 +11,28 @@ from epochfence.log.committed_decision import CommittedDecision
 
 
 class RecoveryPolicy:
-    """The compensator calls these methods in its event loop. They stand in the order of its life."""
+    """The compensator calls these hooks in its event loop. They are listed in lifecycle order."""
 
     positions_suffix = ""
-    """Added to the compensator's name for its positions in the journal."""
+    """Appended to the compensator's name to form the journal key of its read positions."""
     has_dependent_undos = False
-    """Whether an undo may wait for others. Then a compensator that stops still starts every new undo."""
+    """Whether undos can depend on each other. If so, new undos still start during shutdown."""
 
     def tool_prefix(self) -> str:
-        """The beginning of the names of all tools that matter. Decisions about other tools need not be read."""
+        """Return the name prefix of the relevant tools. Decisions about other tools may be skipped."""
         return ""
 
     def take(self, committed: CommittedDecision) -> None:
-        """Take the next decision of its partition."""
+        """Called for every decision, in order within each partition."""
 
     def on_caught_up(self) -> None:
-        """Called after each batch of decisions, once the log is read."""
+        """Called after each batch of decisions, once the reader has caught up."""
 
     def on_start(self, without_function: list[OpenDispatch]) -> None:
-        """Called before the first undo, with the open undos that the compensator cannot run."""
+        """Called before the first undo, with the pending undos for which the compensator has no function."""
 
     def backoff_ms(self, opened: OpenDispatch, head_start_ms: int, usual_ms: int) -> int:
-        """The delay before this try. `head_start_ms` is left to the call's own process."""
+        """Return the delay before an attempt. `head_start_ms` lets the process that made the call go first."""
         return min(head_start_ms + usual_ms, opened.timeout_ms)
 
     def also_alerts_for(self, tool: str) -> bool:
@@ -40,23 +40,23 @@ class RecoveryPolicy:
         return False
 
     async def deliver_alert(self, cause: CommittedDecision, send: Callable[[], Awaitable[None]]) -> bool:
-        """Have the alert or all-clear after this decision sent. Returns False if it must be retried later."""
+        """Deliver the alert or all-clear triggered by `cause`. Return False if it must be retried later."""
         await send()
         return True
 
     def held(self, positions: Mapping[int, int]) -> Mapping[int, int]:
-        """The positions for the next start. They may be earlier than the given ones."""
+        """Return the read positions to save, rewound to any decision that a restart must read again."""
         return positions
 
     async def before_stopping(self) -> None:
-        """Send the last events that may release an undo."""
+        """Send any final events that may trigger an undo."""
 
     def on_stopping(self) -> None:
-        """Called when the compensator has chosen the undos that it does before its end."""
+        """Called once the compensator has chosen which undos to finish before shutdown."""
 
     def leaves_to_others(self, call_id: str) -> bool:
-        """Whether the compensator may end before this call is undone."""
+        """Whether the compensator may shut down without undoing this call."""
         return False
 
     async def close(self) -> None:
-        """Called at the end, when no undo runs."""
+        """Called at shutdown, after the last undo has finished."""

@@ -1,5 +1,8 @@
-"""A function that returns has not always run. An ordinary decorator around `async def` returns a coroutine, and so does
-a forgotten `await`. Such work is awaited within the attempt. Work that cannot be awaited is an error.
+"""Handle user functions that return before their body has run.
+
+A synchronous decorator around `async def` returns a coroutine, and so does a forgotten `await`. Treating that as
+success would record an effect that never happened. Awaitables are therefore awaited as part of the attempt, while
+generator functions and unstarted coroutines inside containers are errors.
 """
 
 import inspect
@@ -12,11 +15,11 @@ from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import UsageError
 
 _DEEPEST = 3
-"""The levels of lists, dicts and dataclasses in which such work is looked for."""
+"""How deep to search lists, dicts and dataclasses for coroutines and generators."""
 
 
 async def run_to_end(returned: Any) -> Any:
-    """Await a value until it is no more work. Some records of ORMs are awaitable, and give themselves."""
+    """Await until the result is not awaitable, or resolves to itself, as some ORM records do."""
     while inspect.isawaitable(returned):
         work = returned
         returned = await work
@@ -26,7 +29,7 @@ async def run_to_end(returned: Any) -> Any:
 
 
 def require_has_run(function: Callable[..., Any], returned: object) -> None:
-    """Raise NoBodyError for the generator of the function's own body, and for a collection with a coroutine."""
+    """Raise NoBodyError if the function is a generator, or its result contains an unstarted coroutine."""
     for part in _lazy_parts(returned, _DEEPEST):
         if _is_own_generator(function, part):
             raise NoBodyError(returned, "the tool's body has not run. It must return its answer, not yield it")
@@ -35,7 +38,7 @@ def require_has_run(function: Callable[..., Any], returned: object) -> None:
 
 
 def truth_of(answer: object) -> bool:
-    """A predicate's answer. Raises UsageError for an awaitable, which would always be true."""
+    """Convert a predicate's result to bool. Raises UsageError for an awaitable, which would always be truthy."""
     if inspect.isawaitable(answer):
         raise UsageError("a predicate has returned an awaitable: make it a plain function")
     return bool(answer)

@@ -1,4 +1,8 @@
-"""Appends an event and waits for its committed decision. It also makes the ids of events."""
+"""Request and response over the log: append an event, then wait for the processor's decision on it.
+
+The caller first opens a `Watch`, a subscription to one call's decisions, so that the response cannot be missed. A
+decision is matched to its event by event_id.
+"""
 
 import asyncio
 import os
@@ -22,14 +26,11 @@ _LAST_ANSWER_S = 10.0
 
 
 class UnansweredError(ClusterError):
-    """No committed decision came in time. The event may be in the log and have its effect, or not."""
+    """No committed decision arrived in time. The event may or may not have taken effect."""
 
 
 class CallRefusedError(UsageError):
-    """The processor has rejected the event itself, so the decision says nothing about a call.
-
-    `reason` is its reason.
-    """
+    """The processor rejected the event itself, for `reason`, so the decision carries no call state."""
 
     def __init__(self, call_id: str, reason: Reason, what_to_do: str) -> None:
         super().__init__(f"call {call_id!r}: {reason}: {what_to_do}")
@@ -37,9 +38,9 @@ class CallRefusedError(UsageError):
 
 
 class CallConflictError(UsageError):
-    """The call_id belongs to a call with another tool, other arguments or another idempotency key.
+    """The call_id is in use by a call with a different tool, arguments or idempotency key.
 
-    `standing`: the state of that call (`epochfence.clients.outcomes`).
+    `standing` is the state of the existing call (`epochfence.clients.outcomes`).
     """
 
     def __init__(self, message: str, standing: "Answer | None" = None) -> None:
@@ -48,16 +49,17 @@ class CallConflictError(UsageError):
 
 
 class NoSuchCallError(EpochfenceError):
-    """There is no call with this id. It was never opened, or it is forgotten."""
+    """There is no call with this id. It was never opened, or it has expired."""
 
 
 def new_id(why: str = "") -> str:
-    """A new event_id or execution_id.
+    """Return a random event_id or execution_id, prefixed with `reason` if there is one.
 
-    `why` becomes its first part. The decision repeats the id, so readers see the reason. A second line of `why` is a
-    detail for users: see `epochfence.protocol.conventions.remarks`.
+    Decisions echo the id, which is how readers learn the reason. Its first line is a reason code, and the rest is
+    detail for users. See `epochfence.protocol.conventions.remarks`.
     """
-    random_part = os.urandom(16).hex()  # a fifth of the time of uuid.uuid4, and a call takes four
+    # Five times faster than uuid.uuid4, and each call needs four ids.
+    random_part = os.urandom(16).hex()
     if not why:
         return random_part
     reason, _, detail = why.partition("\n")
@@ -72,9 +74,9 @@ async def ask(
     *,
     skipped: Callable[[CommittedDecision], object] | None = None,
 ) -> CommittedDecision:
-    """Append an event and wait for the decision about it. Earlier decisions of the watch only go to `skipped`.
+    """Append an event and return its decision. Other decisions that arrive first are passed to `on_skipped`.
 
-    Raises UnansweredError if no decision comes within `timeout_ms`, and UsageError if the event cannot be written.
+    Raises UnansweredError if no decision arrives within `timeout_ms`, and UsageError if the event cannot be written.
     """
     try:
         async with timeout(timeout_ms / 1000):
@@ -95,20 +97,21 @@ async def ask(
 
 
 def answers(decision: Decision, event: Event) -> bool:
-    """Whether the decision is about this event. The event_id is unique among the events of a call."""
+    """Match by event_id, which is unique among the events of a call."""
     return decision.input.event_id == event.event_id
 
 
 def question(call_id: str, source: str, now_ms: int, event_id: str = "") -> Timeout:
-    """An event that changes nothing. The decision about it contains the state of the call."""
+    """Build a no-op Timeout event, whose decision reports the call's state."""
     return question_event(event_id or new_id(), call_id, f"{source} asks where the call stands", now_ms)
 
 
 async def end_tasks(tasks: Iterable["asyncio.Task[Any]"]) -> None:
-    """Cancel tasks and wait for their ends.
+    """Cancel the tasks and wait for them to finish.
 
-    A plain function in a thread cannot be cancelled, so this waits for it. After that it has 10 s to send its answer.
-    An abandoned task abandons them too, and does not wait.
+    A task that runs a function in a thread survives cancellation until the function returns. Cancellation is repeated
+    only every 10 s, to leave it time to send the result. If the calling task is itself abandoned
+    (`system.abandoned_tasks`), the tasks are abandoned too, without waiting.
     """
     pending = set(tasks)
     if is_abandoned():
@@ -120,7 +123,7 @@ async def end_tasks(tasks: Iterable["asyncio.Task[Any]"]) -> None:
         _, pending = await asyncio.wait(pending, timeout=_LAST_ANSWER_S)
 
 
-# ---- programs written for earlier releases may use these ------------------------------------------------------------
+# ---- legacy aliases --------------------------------------------------------------------------------------------------
 
 again_and_again = cluster_retries.retry
 pauses_s = cluster_retries.pauses_s

@@ -1,7 +1,8 @@
-"""Sends events. Each goes to its topic and the partition of its call, and all required replicas acknowledge it.
+"""Produce events to the input topics, preserving the order of each call's events.
 
-An acknowledgement means that the event is in the log and will get exactly one decision. The decision is in the topic
-`decisions`.
+`Sender` wraps a Kafka producer, and `JsonLinesSender` feeds it from JSON Lines input. Each event type has its own
+topic, partitioned by call_id. An acknowledged event is on all required replicas, and the processor will write exactly
+one decision for it to the `decisions` topic.
 """
 
 from collections import Counter, deque
@@ -41,7 +42,7 @@ _BATCH_BYTES = 1_000_000
 
 
 class _NumberedRecord(NamedTuple):
-    """An encoded event, with the number that its sender has given it."""
+    """An encoded event and the caller's correlation number for it."""
 
     number: int
     record: Outgoing
@@ -49,10 +50,7 @@ class _NumberedRecord(NamedTuple):
 
 @dataclass(slots=True)
 class _CallOnItsWay:
-    """The events of one call without an acknowledgement.
-
-    `in_flight` events are in `topic`, the others wait for them.
-    """
+    """One call's unacknowledged events: `in_flight` were produced to `topic`, and `waiting` are queued behind them."""
 
     topic: str
     in_flight: int = 0
@@ -60,21 +58,21 @@ class _CallOnItsWay:
 
 
 class Sender:
-    """Sends events with an idempotent producer, so a retry neither repeats nor reorders them.
+    """Sends events with an idempotent producer, so retries neither duplicate nor reorder them.
 
-    The events of one call reach the log in the order of the calls of `send`. Different topics have no common order: a
-    Timeout could overtake its ToolCall, which would then be cancelled before it opens. So:
+    Kafka has no ordering across topics, so a Timeout could overtake its ToolCall and cancel the call before it opens.
+    To keep each call's events in `send` order:
 
-    1. If a call has events in flight in another topic, its next event waits until they are acknowledged.
+    1. If a call has events in flight to another topic, its next event waits until they are acknowledged.
     2. An acknowledgement only marks the call as ready, because the producer must not be called from its own callback.
-    3. After each poll, the ready calls send their next events, up to a change of topic.
-    4. If an event fails, the waiting events of its call fail too, because they may make no sense without it.
+    3. After each poll, ready calls send their waiting events, up to the next change of topic.
+    4. If an event fails, its call's waiting events fail too, because they may depend on it.
 
-    `acknowledged` and `failed` are called from `send`, `poll` and `flush`, once for each event. The events without an
-    acknowledgement are limited: 100,000 events and 64 MiB in the producer, and 10,000 events and 32 MiB that wait here.
-    If there is no room, `send` waits. An event fails after delivery.timeout.ms (30 s).
+    Either `on_ack` or `on_failure` is called once per event, from `send`, `poll` or `flush`. An event fails after
+    delivery.timeout.ms (30 s). `send` blocks while a buffer is full: 100,000 events or 64 MiB in the producer, 10,000
+    events or 32 MiB waiting here.
 
-    Raises UsageError if an input topic is missing, and ClusterError if the cluster does not answer within 10 s.
+    Raises UsageError if an input topic is missing, and ClusterError if the cluster does not respond within 10 s.
     """
 
     def __init__(
@@ -86,8 +84,8 @@ class Sender:
     ) -> None:
         self._topics = InputTopics(settings, bootstrap)
         config = sender_config(settings, bootstrap)
-        # If a topic has a lower limit than in topics/*.yaml, it refuses a whole batch, and the event that is too large
-        # is not known. With this size, a batch over the limit contains a single event.
+        # A topic with a lower size limit than in topics/*.yaml rejects a whole batch without identifying the oversized
+        # event. With this cap, a batch that exceeds the limit contains only that event.
         config["batch.size"] = min(int(config.get("batch.size", _BATCH_BYTES)), self._topics.smallest_max_bytes)
         self._producer = EventProducer(config)
         self._acknowledged = acknowledged
@@ -100,14 +98,14 @@ class Sender:
 
     @property
     def in_flight(self) -> int:
-        """The number of events without an acknowledgement or failure, and of callbacks that wait for `poll`."""
+        """The number of pending events, plus callbacks that are waiting for `poll`."""
         return len(self._producer) + self._waiting
 
     def send(self, number: int, event: Event) -> None:
-        """Send an event. `acknowledged` and `failed` get its `number`.
+        """Send an event. `number` identifies it in the `on_ack` or `on_failure` callback.
 
-        Raises UsageError if the event is too large or the topic may not be written, EncodeError if a value cannot be
-        encoded, and ClusterError if the producer cannot go on. Then the event is not sent.
+        Raises without sending: UsageError if the event is too large or write access is denied, EncodeError if a value
+        cannot be encoded, and ClusterError if the producer has failed.
         """
         if not self._topics.is_writable(type(event)):
             self._topics.require_right_to_write(type(event))
@@ -132,7 +130,7 @@ class Sender:
             self._send_ready_calls()
 
     def _wait_for_others(self, call: _CallOnItsWay, outgoing: _NumberedRecord) -> None:
-        """Queue an event behind the earlier events of its call. This polls while too many events wait."""
+        """Queue an event behind its call's earlier events, and block while the queues are over their limit."""
         call.waiting.append(outgoing)
         self._waiting += 1
         self._waiting_bytes += len(outgoing.record.value)
@@ -160,23 +158,18 @@ class Sender:
                 del self._calls[key]
 
     def _pop_waiting(self, call: _CallOnItsWay) -> _NumberedRecord:
-        """Take the oldest waiting event of a call out of its queue, and out of the counts."""
         outgoing = call.waiting.popleft()
         self._waiting -= 1
         self._waiting_bytes -= len(outgoing.record.value)
         return outgoing
 
     def _fail_rest(self, call: _CallOnItsWay) -> None:
-        """Report each waiting event of a call as failed, because an earlier one has failed."""
         while call.waiting:
             number = self._pop_waiting(call).number
             self._failed(number, ClusterError("not sent, because an earlier event of the same call was not sent"))
 
     def _produce(self, outgoing: _NumberedRecord) -> bool:
-        """Give an event to the producer.
-
-        Returns False if the producer has no room. Raises UsageError or ClusterError.
-        """
+        """Return False if the producer's buffer is full. Raises UsageError or ClusterError."""
         topic, partition, key, value = outgoing.record
         try:
             self._producer.produce(topic, value, key, partition, partial(self._delivered, outgoing))
@@ -188,7 +181,7 @@ class Sender:
         return True
 
     def _delivered(self, outgoing: _NumberedRecord, error: KafkaError | None, message: Message | None) -> None:
-        """The producer's callback: report the event's end, and mark its call as ready if nothing more is in flight."""
+        """Report the delivery result, and mark the call as ready once none of its events are in flight."""
         number, record = outgoing
         call = self._calls[record.key]
         call.in_flight -= 1
@@ -206,7 +199,7 @@ class Sender:
                 del self._calls[record.key]
 
 
-# ---- lines of JSON ----------------------------------------------------------------------------------------------
+# ---- JSON Lines input ------------------------------------------------------------------------------------------------
 
 
 __all__ = ["LINE_MAX_BYTES", "LineInput", "LineSending"]
@@ -215,11 +208,11 @@ _QUIET_POLL_S = 0.01
 
 
 class LineSending:
-    """Sends the events in lines, numbered from 0, and counts the acknowledged events of each topic.
+    """Sends one event per line, numbered from 0, and counts acknowledgements by topic.
 
-    It stops at the first line that is not an event, that cannot be written, or that every processor would reject. If
-    only a processor with these settings would reject an event (for its size or age), it is sent, because the processor
-    may have other settings. Then `doubtful` gets the line's number and the reason.
+    Stops at the first line that is malformed or cannot be sent. An event that is only too large or too old by the local
+    settings is still sent, because the processor's settings may differ. `on_warning` then receives the line number and
+    the reason.
     """
 
     def __init__(
@@ -241,7 +234,6 @@ class LineSending:
         """Topic -> number of acknowledged events."""
 
     def _open(self, settings: Settings, address: str) -> "Sender | FileSender":
-        """The sender for the log at this address: a cluster's, or a file's."""
         if not is_file(address):
             return Sender(settings, address, self._acknowledged, self._failed)
         from epochfence.clients.connections.file_sender import FileSender
@@ -249,14 +241,14 @@ class LineSending:
         return FileSender(settings, path_of(address), self._acknowledged, self._failed)
 
     def busy(self) -> bool:
-        """Whether events wait for their acknowledgements."""
+        """Whether any events are still unacknowledged."""
         return self._sender.in_flight > 0
 
     def run(self, lines: Iterable[bytes | None]) -> None:
-        """Send every line, and return when all are acknowledged. None among the lines means that no input is there now.
+        """Send all lines and wait for their acknowledgements. A None item means that no input is available yet.
 
-        Raises UsageError or ClusterError. The message names the line and the number of events before it that were
-        acknowledged. Lines after a wrong line are not sent.
+        Stops at an invalid line. Raises UsageError or ClusterError, with the line number and the count of acknowledged
+        events in the message.
         """
         try:
             for line in lines:
@@ -294,7 +286,7 @@ class LineSending:
         self._taken += 1
 
     def _refuse(self, error: EpochfenceError) -> None:
-        """Wait for the lines before a wrong line, then raise its error."""
+        """Flush the preceding lines, then raise the error for the current one."""
         self.finish()
         raise _about_line(
             self._taken,
@@ -303,7 +295,6 @@ class LineSending:
         )
 
     def _raise_failure(self) -> None:
-        """If an event has failed, wait for the others, and raise the error of the first failed line."""
         if self._failure is None:
             return
         # Wait for the other events, so that the message has the right count.
@@ -313,7 +304,6 @@ class LineSending:
 
     @property
     def _total(self) -> int:
-        """The number of acknowledged events of all topics."""
         return self.acknowledged.total()
 
     def _acknowledged(self, acknowledged: Acknowledged) -> None:
@@ -321,12 +311,11 @@ class LineSending:
         self._report(acknowledged)
 
     def _failed(self, number: int, error: EpochfenceError) -> None:
-        """Keep the error of an event, if no earlier line has failed."""
+        """Store the error with the lowest line number."""
         if self._failure is None or number < self._failure[0]:
             self._failure = (number, error)
 
 
 def _about_line(number: int, error: EpochfenceError, what_was_done: str) -> EpochfenceError:
-    """An error of the same class that names the line, and says what was sent."""
     # The reason may repeat a name from the line, which may contain control characters.
     return type(error)(f"line {number} (counted from 0): {printable(str(error))}. {what_was_done}")

@@ -1,7 +1,8 @@
-"""Transactions in a user's SQL database, with retries. Needs `epochfence[sql]`.
+"""Run transactions in the user's SQL database, with retries. Requires `epochfence[sql]`.
 
-The user's engine may have any driver and options: it may lack `pool_pre_ping`, be behind a pooler, or hold connections
-that a firewall has closed. So a transaction is a function, which runs again if that can help.
+The engine may have any driver and options: it may lack `pool_pre_ping`, sit behind a pooler, or hold connections that a
+firewall has closed. A transaction is therefore passed as a function, which is rerun after transient errors. Errors are
+classified by PostgreSQL's SQLSTATE codes.
 """
 
 import os
@@ -24,21 +25,21 @@ log = Log()
 Value = TypeVar("Value")
 
 PATIENCE_S = 30.0
-"""Time to wait for a database that does not answer. A restart or a failover takes seconds."""
+"""How long to retry an unavailable database. A restart or failover takes seconds."""
 _TRIES = 10
 _PAUSE_S = 0.01
 _MAX_PAUSE_S = 1.0
 
 _CONFLICTS = frozenset({"40001", "40P01", "55P03"})
-"""Serialization failure, deadlock, lock timeout. The next try may succeed."""
+"""Serialization failure, deadlock, lock timeout."""
 _AWAY = ("08", "53", "57P")
-"""Classes of temporary errors: no connection; no resources; the server shuts down or starts."""
+"""Connection failure, insufficient resources, server shutting down or starting."""
 _READ_ONLY = "25006"
 """The server is not the primary, or not yet."""
 _NO_SUCH_STATEMENT = frozenset({"26000", "42P05"})
 """The statement was prepared on another connection: a pooler has changed the connection."""
 _ABORTED = "25P02"
-"""An earlier statement of the transaction has failed. PostgreSQL now accepts only the transaction's end."""
+"""An earlier statement failed, so PostgreSQL rejects all others until the transaction ends."""
 _DOOMED = frozenset({"40001", "40P01"})
 """After these errors a savepoint does not help. The whole transaction must run again."""
 _MYSQL = {1205: "55P03", 1213: "40P01"}
@@ -46,7 +47,7 @@ _SQLITE_BUSY = 5
 
 
 def sql_state(error: DBAPIError) -> str | None:
-    """The SQLSTATE of an error, or None. Each driver has it in another place."""
+    """Return the error's SQLSTATE, or None. Each driver exposes it differently."""
     of_driver: Any = error.orig
     state = getattr(of_driver, "sqlstate", None) or getattr(of_driver, "pgcode", None)  # psycopg and asyncpg; psycopg2
     if state is None and of_driver.args:
@@ -77,14 +78,13 @@ class SqlTransactions:
         self._prepares = True
 
     def run(self, work: Callable[[Connection], Value], *, patience_s: float | None = None) -> Value:
-        """Run `work` in a transaction. Returns its result after the commit. If it raises, nothing is committed.
+        """Run `work` in a transaction, and return its result after the commit. If it raises, roll back.
 
-        `work` runs again after a conflict with other transactions (up to ten times), and if the database is lost or
-        does not answer. This lasts for `patience_s` (default: 30 s), and at least one more time, because an idle
-        connection may have been closed. If the connection is lost during the commit, the commit may have succeeded. So
-        `work` must also be correct when it runs after its own commit.
+        Conflicts with other transactions get up to ten attempts. An unavailable database is retried for
+        `retry_timeout_s` (default: 30 s), and at least once, because an idle connection may have been closed. `work`
+        must be idempotent: a commit may succeed even though its connection is lost.
 
-        Raises SQLAlchemy's errors. Raises UsageError if `work` has caught an error that ended the transaction.
+        SQLAlchemy's errors propagate. Raises UsageError if `work` swallowed an error that aborted the transaction.
         """
         deadline = time.monotonic() + (PATIENCE_S if patience_s is None else patience_s)
         conflicts = absences = 0
@@ -114,10 +114,7 @@ class SqlTransactions:
                 log.info("a transaction is run again", state=state, kind=type(error.orig).__name__)
 
     def _connect(self) -> Connection:
-        """A connection from the engine's pool.
-
-        The pool is emptied after a fork, and if it has given a dead connection.
-        """
+        """Check out a connection. Discard the pool after a fork, or if it returns a dead connection."""
         if os.getpid() != self._process:  # a forked process must not use its parent's connections
             self._engine.dispose(close=False)
             self._process = os.getpid()
@@ -125,17 +122,17 @@ class SqlTransactions:
         try:
             return self._engine.connect()
         except driver.Error as error:
-            # SQLAlchemy does not handle errors while it sets an engine's isolation level. pg8000 asks the server there,
-            # so a dead connection would stay in the pool.
+            # SQLAlchemy does not handle errors while setting the isolation level. pg8000 contacts the server at that
+            # point, so a dead connection would stay in the pool.
             self._engine.dispose()
             raise OperationalError(None, None, error, connection_invalidated=True) from None
 
 
 @contextmanager
 def _prepared_or_not(connection: Connection, prepares: bool) -> Iterator[None]:
-    """Unless `prepares`, switch off psycopg's prepared statements in this block.
+    """Disable psycopg's prepared statements in this block, unless `use_prepared`.
 
-    psycopg prepares a statement after five uses, and that fails if a pooler shares the connections.
+    psycopg prepares a statement after five uses, which fails if a pooler shares the connections.
     """
     driver: Any = connection.connection.driver_connection
     if prepares or not hasattr(driver, "prepare_threshold"):
@@ -150,7 +147,6 @@ def _prepared_or_not(connection: Connection, prepares: bool) -> Iterator[None]:
 
 
 def _is_away(error: DBAPIError, state: str | None, connecting: bool) -> bool:
-    """Whether the error means that the database cannot be used for now, so that a later try may work."""
     if error.connection_invalidated or state == _READ_ONLY or (state is not None and state.startswith(_AWAY)):
         return True
     # If a connection fails, psycopg gives no SQLSTATE.
@@ -159,9 +155,9 @@ def _is_away(error: DBAPIError, state: str | None, connecting: bool) -> bool:
 
 @contextmanager
 def refuse_swallowed() -> Iterator[None]:
-    """Raise UsageError if a statement fails because the program has caught an earlier error of the transaction.
+    """Raise UsageError if a statement fails because an earlier, swallowed error aborted the transaction.
 
-    PostgreSQL answers the COMMIT of such a transaction with ROLLBACK, and drivers report no error.
+    PostgreSQL turns the COMMIT of such a transaction into a ROLLBACK, and drivers report no error.
     """
     try:
         yield
@@ -172,7 +168,6 @@ def refuse_swallowed() -> Iterator[None]:
 
 
 def swallowed() -> UsageError:
-    """The error for a transaction that the database has ended without its owner's notice."""
     return UsageError(
         "nothing is committed, because an error of the database was caught inside the transaction. PostgreSQL ends a "
         "transaction with its first error. Put the statement that may fail into `with connection.begin_nested():`, and "
@@ -181,7 +176,7 @@ def swallowed() -> UsageError:
 
 
 def met_aborted(error: BaseException) -> bool:
-    """Whether this error, or one of its causes, says that an earlier statement of the transaction had failed."""
+    """Search the exception chain, which may be cyclic, for PostgreSQL's "transaction is aborted" error."""
     chain: list[BaseException | None] = [error]
     while (link := chain[-1]) is not None and link not in chain[:-1]:
         if isinstance(link, DBAPIError) and sql_state(link) == _ABORTED:
@@ -192,10 +187,9 @@ def met_aborted(error: BaseException) -> bool:
 
 @contextmanager
 def statements_apart(connection: Connection) -> Iterator[None]:
-    """In this block, a failed statement of the connection is undone alone, and the transaction goes on.
+    """In this block, roll back only a failed statement instead of aborting the whole PostgreSQL transaction.
 
-    PostgreSQL otherwise gives up the whole transaction at the first error. So each statement gets a savepoint, which
-    costs one more round trip, as with `autosave` of pgjdbc. Statements over the driver's own cursors get none.
+    Like pgjdbc's `autosave`, this costs one extra round trip per statement. Raw driver cursors are not covered.
     """
     savepoints = _Savepoints(connection)
     savepoints.send("SAVEPOINT epochfence_begin")
@@ -218,7 +212,7 @@ class _Savepoints:
         self._error: DBAPIError | None = None
 
     def send(self, statement: str) -> None:
-        """Run a statement about savepoints, which gets no savepoint itself."""
+        """Execute a savepoint command, without creating a savepoint for it."""
         self._sending = True
         try:
             # The handler may have set server-side cursors, which accept only a SELECT.
@@ -227,26 +221,24 @@ class _Savepoints:
             self._sending = False
 
     def before_statement(self, _connection: Any, _cursor: Any, _text: Any, _values: Any, context: Any, _: Any) -> None:
-        """Undo the last statement if it failed, and set a savepoint for the next."""
-        # SQLAlchemy calls this for each part of an INSERT with many rows, with the same context. The parts are undone
-        # together.
+        """Roll back the previous statement if it failed, and set a savepoint for the next."""
+        # The batches of a multi-row INSERT share one context, and are rolled back together.
         if self._sending or context is self._latest:
             return
         self.undo_failed()
         self.send("SAVEPOINT epochfence_statement")
         self._latest = context
-        # SQLAlchemy has its error event only for a whole engine. It also calls this method of the context.
+        # SQLAlchemy's error event is engine-wide, so hook this per-statement method instead.
         context.handle_dbapi_exception = partial(self._failed, context)
 
     def _failed(self, context: Any, error: Exception) -> None:
-        """Note the error of the latest statement, so that `undo_failed` rolls that statement back."""
-        # An earlier statement may also fail, while its rows are fetched. Undoing it would undo the later statements
-        # too, so the transaction stays aborted.
+        # An earlier statement can also fail, while its rows are fetched. Rolling it back would discard the later
+        # statements too, so in that case the transaction stays aborted.
         if context is self._latest:
             self._error = OperationalError(None, None, error)
 
     def undo_failed(self) -> None:
-        """Undo the last statement if it failed. Raises its error if the whole transaction must run again."""
+        """Roll back the last statement if it failed. Re-raise its error if the whole transaction must be retried."""
         if self._error is None:
             return
         if sql_state(self._error) in _DOOMED:
@@ -256,7 +248,7 @@ class _Savepoints:
 
 
 def refuse_autocommit(connection: Connection) -> None:
-    """Raise UsageError if no transaction is open after a write, because the writes would be committed one by one."""
+    """Raise UsageError in autocommit mode. Call this after a write, since SQLite begins transactions lazily."""
     if connection.dialect.name == "sqlite":
         driver = connection.connection.driver_connection
         autocommit = driver is not None and not driver.in_transaction

@@ -1,7 +1,8 @@
-"""The fence token, and how a request carries it: in HTTP headers, or in the `_meta` object of MCP.
+"""The fence token, and its encoding in HTTP headers and in MCP's `_meta` object.
 
-A resource that checks tokens (`epochfence.clients.fence_guard`) needs the call_id, the token and the idempotency key of
-a request. They are always sent together.
+A backend rejects late writes by comparing tokens (`epochfence.clients.fence_guard`). A token consists of the call's
+*incarnation*, which distinguishes reuses of a call_id, and its *epoch*, which increases each time the call is fenced.
+It always travels with the call_id and the idempotency key:
 
 | | HTTP header | MCP `_meta` |
 |---|---|---|
@@ -9,15 +10,13 @@ a request. They are always sent together.
 | token | `Epochfence-Token: 1042-3` | `dev.epochfence/token` |
 | idempotency key | `Idempotency-Key: "order/42@1042"` | `dev.epochfence/idempotency-key` |
 
-The token is the incarnation, a hyphen and the epoch. With a point, a parser of structured fields would read `1042.10`
-as a decimal, equal to `1042.1`. It is text in `_meta` too, because many languages lose digits of JSON numbers above
-2**53.
+The separator is a hyphen because a structured-field parser would read `1042.10` as the decimal `1042.1`. The token is a
+string in `_meta` too, because many languages lose precision in JSON numbers above 2**53.
 
-`Idempotency-Key` follows draft-ietf-httpapi-idempotency-key-header. It is a String of RFC 8941: printable ASCII in
-double quotes, with a backslash before a quote or a backslash. A text with other characters is sent as a Display String
-of RFC 9651 (`%"caf%c3%a9"`). A server that knows only Strings refuses it.
+`Idempotency-Key` follows draft-ietf-httpapi-idempotency-key-header and is an RFC 8941 String (quoted printable ASCII).
+Other text is sent as an RFC 9651 Display String (`%"caf%c3%a9"`), which a server that supports only Strings rejects.
 
-MCP requires a prefix in reverse DNS notation. Its second label must not be `mcp` or `modelcontextprotocol`.
+MCP requires a reverse-DNS prefix whose second label is neither `mcp` nor `modelcontextprotocol`.
 """
 
 import re
@@ -39,7 +38,7 @@ MCP_TOKEN = f"{MCP_PREFIX}token"
 MCP_KEY = f"{MCP_PREFIX}idempotency-key"
 
 MAX_KEY_BYTES = 1_024
-"""The longest idempotency key, in UTF-8. Servers refuse header fields of several kilobytes."""
+"""Maximum size of an idempotency key in UTF-8. Servers reject header fields of several kilobytes."""
 
 _LARGEST = 2**63 - 1
 # [0-9], because \d also matches the digits of other scripts.
@@ -49,7 +48,7 @@ _DISPLAY_STRING = re.compile(r'%"((?:[ !#$&-~]|%[0-9a-f]{2})*)"')
 
 
 class TokenError(UsageError):
-    """A request lacks data that the resource must check. Do not carry it out."""
+    """A request has no valid fencing metadata, and must not be executed."""
 
 
 class TokenMissingError(TokenError):
@@ -82,10 +81,7 @@ class FenceToken(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "FenceToken":
-        """Read a token from its text, `<incarnation>-<epoch>`.
-
-        Raises TokenMalformedError if the text is not a token.
-        """
+        """Parse `<incarnation>-<epoch>`, or raise TokenMalformedError."""
         numbers = _TOKEN.fullmatch(text)
         if numbers is None or max(int(numbers[1]), int(numbers[2])) > _LARGEST:
             raise TokenMalformedError(
@@ -94,14 +90,14 @@ class FenceToken(NamedTuple):
         return cls(int(numbers[1]), int(numbers[2]))
 
     def text(self) -> str:
-        """`<incarnation>-<epoch>`. Raises TokenMalformedError if a number is out of range."""
+        """Format as `<incarnation>-<epoch>`. Raises TokenMalformedError if a number is out of range."""
         if not (0 <= self.incarnation <= _LARGEST and 1 <= self.epoch <= _LARGEST):
             raise TokenMalformedError(f"not a fence token: incarnation {self.incarnation}, epoch {self.epoch}")
         return f"{self.incarnation}-{self.epoch}"
 
 
 class Carried(NamedTuple):
-    """The data about a call that a request carries."""
+    """The fencing metadata carried by a request."""
 
     call_id: str
     token: FenceToken
@@ -109,7 +105,7 @@ class Carried(NamedTuple):
 
 
 def to_headers(call_id: str, token: FenceToken, idempotency_key: str) -> dict[str, str]:
-    """The headers for a request under this token. Raises TokenMalformedError if a value cannot be sent."""
+    """Build a request's fencing headers. Raises TokenMalformedError if a value cannot be sent."""
     _check_text("call_id", call_id, MAX_CALL_ID_BYTES)
     _check_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
     return {
@@ -120,9 +116,9 @@ def to_headers(call_id: str, token: FenceToken, idempotency_key: str) -> dict[st
 
 
 def from_headers(headers: Mapping[str, str]) -> Carried:
-    """The data in the headers of a request. The names may have any case.
+    """Parse a request's fencing headers, matching names case-insensitively.
 
-    Raises TokenMissingError, and TokenMalformedError if a value is not valid or a header appears twice.
+    Raises TokenMissingError if one is absent, and TokenMalformedError if one is invalid or repeated.
     """
     ours = _only_ours(headers.items())
     call_id = _unstructured(CALL_HEADER, _required_header(ours, CALL_HEADER))
@@ -132,16 +128,13 @@ def from_headers(headers: Mapping[str, str]) -> Carried:
 
 
 def to_mcp_meta(call_id: str, token: FenceToken, idempotency_key: str) -> dict[str, str]:
-    """The entries for the `_meta` object of an MCP request. Raises TokenMalformedError if a value cannot be sent."""
+    """Build the entries for an MCP request's `_meta`. Raises TokenMalformedError if a value cannot be sent."""
     _checked(call_id, token, idempotency_key)
     return {MCP_CALL_ID: call_id, MCP_TOKEN: token.text(), MCP_KEY: idempotency_key}
 
 
 def from_mcp_meta(meta: Mapping[str, object] | None) -> Carried:
-    """The data in the `_meta` object of an MCP request, which may be None.
-
-    Raises TokenMissingError or TokenMalformedError.
-    """
+    """Parse the fencing entries of an MCP request's `_meta`. Raises TokenMissingError or TokenMalformedError."""
     texts = {}
     for name in (MCP_CALL_ID, MCP_TOKEN, MCP_KEY):
         value = (meta or {}).get(name)
@@ -154,8 +147,8 @@ def from_mcp_meta(meta: Mapping[str, object] | None) -> Carried:
 
 
 def _only_ours(items: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """The three headers of a fence, under their usual names. Raises TokenMalformedError if one appears twice."""
-    # `items()`, because a framework's headers return a repeated header as two items with the same name.
+    """Return the fencing headers by canonical name. Raises TokenMalformedError if one is repeated."""
+    # The input is pairs, not a mapping, because web frameworks expose a repeated header only through `items()`.
     ours = {name.lower(): name for name in (CALL_HEADER, TOKEN_HEADER, KEY_HEADER)}
     values: dict[str, str] = {}
     for name, value in items:
@@ -175,7 +168,7 @@ def _required_header(headers: Mapping[str, str], name: str) -> str:
 
 
 def _checked(call_id: str, token: FenceToken, idempotency_key: str) -> Carried:
-    """The three values together. Raises TokenMalformedError if one is out of range or too long."""
+    # Formatting raises if the token is out of range.
     token.text()
     _check_text("call_id", call_id, MAX_CALL_ID_BYTES)
     _check_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
@@ -183,7 +176,6 @@ def _checked(call_id: str, token: FenceToken, idempotency_key: str) -> Carried:
 
 
 def _check_text(what: str, text: str, max_bytes: int) -> None:
-    """Raise TokenMalformedError unless the text has 1 to `max_bytes` bytes of UTF-8."""
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
@@ -193,7 +185,7 @@ def _check_text(what: str, text: str, max_bytes: int) -> None:
 
 
 def _structured(text: str) -> str:
-    """A String of RFC 8941, or a Display String of RFC 9651 if the text has characters that a String cannot contain."""
+    """Encode printable ASCII as an RFC 8941 String, and anything else as an RFC 9651 Display String."""
     if text.isascii() and text.isprintable():
         return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
     plain = {byte for byte in range(0x20, 0x7F) if byte not in b'%"'}
@@ -201,9 +193,9 @@ def _structured(text: str) -> str:
 
 
 def _unstructured(name: str, value: str) -> str:
-    """The text in a header's String or Display String. Raises TokenMalformedError for any other value."""
+    """Decode a String or Display String. Raises TokenMalformedError for any other value."""
     value = value.strip(" \t")
-    # A longer value is not parsed. Each byte of a key takes at most three characters.
+    # Bound the input before parsing: up to three characters per byte, plus the three delimiters.
     if len(value) <= 3 * MAX_KEY_BYTES + 3:
         if string := _STRING.fullmatch(value):
             return re.sub(r"\\(.)", r"\1", string[1])
@@ -216,5 +208,5 @@ def _unstructured(name: str, value: str) -> str:
 
 
 def _excerpt(text: str) -> str:
-    """The beginning of a sender's text in ASCII, for a message."""
+    """Truncate and escape untrusted text for an error message."""
     return ascii(text if len(text) <= 40 else f"{text[:40]}…")

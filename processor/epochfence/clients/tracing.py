@@ -1,10 +1,10 @@
-"""Spans of OpenTelemetry for a call, its undo and its late answer.
+"""OpenTelemetry spans for calls, undos and late results.
 
-Nothing is imported and nothing happens unless the program itself has imported `opentelemetry.trace`. A span has no
-argument, no answer and no message of an error.
+Everything here is a no-op unless the application has imported `opentelemetry.trace`. Spans never contain arguments,
+results or error messages.
 
-An undo may run in another process, days later. So a call carries the ids of its span as labels, and the span of its
-undo takes them as its parent.
+An undo may run days later in another process. A call therefore stores its trace and span ids as labels in the log, and
+the undo's span uses them as its parent.
 """
 
 import re
@@ -19,7 +19,7 @@ _IDS = re.compile(r"([0-9a-f]{32}) ([0-9a-f]{16})-([0-9a-f]{2})")
 
 
 def _trace() -> Any:
-    """The module `opentelemetry.trace`, or None. Another thread may be in the middle of its import."""
+    """Return `opentelemetry.trace`, or None if it is not imported or another thread is still importing it."""
     module = sys.modules.get("opentelemetry.trace")
     if not hasattr(module, "get_tracer"):
         return None
@@ -33,9 +33,9 @@ def is_tracing() -> bool:
 
 @contextmanager
 def span(what: str, tool: str, *, of_call: Mapping[str, str] | None = None, **attributes: str) -> Iterator[None]:
-    """A span named `WHAT TOOL`, which is the current one in the block.
+    """Run the block in a span named "<operation> <tool>".
 
-    Its parent is the current span, or the span of the call that has the labels `of_call`.
+    Its parent is the span recorded in `call_labels`, or the current span if that is None.
     """
     trace = _trace()
     if trace is None:
@@ -57,7 +57,7 @@ def span(what: str, tool: str, *, of_call: Mapping[str, str] | None = None, **at
 
 
 def note(*, is_error: bool = False, **attributes: str) -> None:
-    """Add attributes to the current span, which is one of `span`."""
+    """Set attributes on the current span. Call this inside a `span` block."""
     if (trace := _trace()) is not None:
         trace.get_current_span().set_attributes(_named(attributes))
         if is_error:
@@ -65,7 +65,7 @@ def note(*, is_error: bool = False, **attributes: str) -> None:
 
 
 def labels() -> dict[str, str]:
-    """The labels for a call that is made in the current span. Empty if there is none."""
+    """Return the current span's ids as call labels, or {} if there is no span."""
     trace = _trace()
     if trace is None or not (ids := trace.get_current_span().get_span_context()).is_valid:
         return {}
@@ -73,7 +73,7 @@ def labels() -> dict[str, str]:
 
 
 def _context_in(trace: Any, of_call: Mapping[str, str]) -> Any:
-    """The context of a call's span. Without one, the new span begins a trace of its own."""
+    """Rebuild a call's span context. Without valid ids, return a context that starts a new trace."""
     matched = _IDS.fullmatch(f"{of_call.get(TRACE_ID)} {of_call.get(SPAN_ID)}")
     if matched is None:
         return trace.set_span_in_context(trace.INVALID_SPAN)
@@ -83,5 +83,4 @@ def _context_in(trace: Any, of_call: Mapping[str, str]) -> Any:
 
 
 def _named(attributes: Mapping[str, str]) -> dict[str, str]:
-    """The attributes with the prefix `epochfence.` in their names."""
     return {f"epochfence.{name}": value for name, value in attributes.items()}

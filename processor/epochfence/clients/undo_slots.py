@@ -1,6 +1,7 @@
-"""Limits the undos of one tool that run at once. An undo that has a slot has a thread too, so it waits nowhere else.
+"""Limit how many undos of one tool run concurrently.
 
-A plain undo that has timed out frees its slot, but counts against the tool's threads until it returns.
+A slot comes with a reserved thread, so an undo that holds one can start immediately. A synchronous undo that times out
+releases its slot, but its thread counts against the tool's thread limit until it returns.
 """
 
 import asyncio
