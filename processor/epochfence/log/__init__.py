@@ -1,13 +1,18 @@
-"""The log of events and decisions, which the processor, the clients and the audit use.
+"""The event log, shared by the processor, the clients and the audit.
 
-`interface.py` defines a log. There are three: `kafka/` is on a cluster, `file/` is in a SQLite file, and `memory.py` is
-for tests. `choice.py` chooses one by the settings. Only decisions that a checkpoint seals count:
-`sealed_records.py` finds them for a reader that follows the log, and `sealed_range.py` in the log's past.
+Clients append events to four input topics. The processor appends one decision per event to `decisions`, and stores each
+call's state in the compacted topic `epoch-table`. For example, a booking's ToolCall goes to partition 2 of
+`tool-calls`, and the decision to run it appears in partition 2 of `decisions`.
+
+`interface.py` defines the types for three backends: `kafka/`, `file/` (SQLite) and `memory.py` (tests).
+
+A decision is valid only once it is *sealed* by the checkpoint that ends its transaction. Readers drop all others with
+`sealed_records.py` (when tailing) or `sealed_range.py` (for a fixed range).
 """
 
 
 def __getattr__(name: str) -> object:
-    """Release 0.1.0 had the program's logger here (see `epochfence.compat.import_paths`)."""
+    """Keep the 0.1.0 import path of the logger classes working (see `epochfence.compat.import_paths`)."""
     if name not in ("Log", "PrintableLines"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from epochfence import logger

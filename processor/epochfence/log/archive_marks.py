@@ -1,4 +1,11 @@
-"""The questions that an archive sends to a processor, and the entries that a ledger needs after an archive."""
+"""Markers that let readers and crash recovery cope with a log whose oldest records are archived.
+
+`epochfence archive` removes each partition's records up to a checkpoint, the *cut*. It leaves two kinds of marker:
+
+- An *archive query*, a no-op Timeout event, names the cut, so that recovery can rebuild the call table from there.
+- An *archive mark* in a conversation's ledger (a named, append-only list in the log) tells readers that the earlier
+  entries may be missing.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -20,27 +27,28 @@ TIMEOUTS = INPUT_TOPICS.index("timeouts")
 KEY_LEDGERS = PREFIX + KEY_PREFIX
 CONVERSATION_LEDGERS = PREFIX + "conversation/"
 ARCHIVE_MARK = b'{"archived":true}'
-"""The entry of a conversation which says that all earlier ones are archived."""
 _ONLY_NEWEST = (PREFIX + RESOURCE_PREFIX, KEY_LEDGERS, PREFIX + "queue/", CONVERSATION_LEDGERS + "~clients/")
 _CALL_ID = "~archive/"
 _CUT = "archive after:"
 
 
 def needs_only_newest_entry(call_id: str) -> bool:
-    """Whether its readers need no entry that is old enough for an archive, except the newest one.
+    """Return whether archiving may remove all old entries of this ledger except the newest.
 
-    Such a ledger may be in use for years.
+    Such ledgers can stay in use for years.
     """
     return call_id.startswith(_ONLY_NEWEST)
 
 
 def is_archive_mark(ledger_name: str, body: bytes) -> bool:
-    """Whether a reader must stop at this entry, because the log may lack the earlier ones."""
     return body == ARCHIVE_MARK and (PREFIX + ledger_name).startswith(CONVERSATION_LEDGERS)
 
 
 def taken_up(answer: LedgerAnswer, event: Event, at: Input) -> CallRecord:
-    """The record of a ledger before the entry in `answer`, if its beginning is archived. It lacks that time."""
+    """Rebuild a partly archived ledger's table record as it was just before the entry in `response`.
+
+    The opening time is unknown and set to 0.
+    """
     record = cancelled(event, at, answer.previous_seq)
     record.call_id = key_in_table(event.call_id)
     record.opened_at_ms = 0
@@ -51,15 +59,14 @@ def taken_up(answer: LedgerAnswer, event: Event, at: Input) -> CallRecord:
 
 
 def is_taken_up(record: CallRecord) -> bool:
-    """Whether the record comes from `taken_up`, so that a fold of the whole log gives another one."""
+    """Return whether the record comes from `reconstruct_ledger_record`, and so differs from a full replay."""
     return record.opened_at_ms == 0 and is_ledger_key(record.call_id)
 
 
 def question(number: int, partition_count: int, now_ms: int, cut: Checkpoint | None = None) -> Timeout:
-    """An event for a partition that changes nothing: a Timeout for an incarnation that no call has.
+    """Build a no-op event that is routed to `partition`: a Timeout for a call that does not exist.
 
-    With `cut` it states that every remembered call has opened after this checkpoint. So the table can be built again
-    from there.
+    Passing `cut` declares that every retained call opened after that checkpoint.
     """
     call_ids = (f"{_CALL_ID}{one}" for one in count())
     call_id = next(one for one in call_ids if partition_of(one.encode(), partition_count) == number)
@@ -68,14 +75,13 @@ def question(number: int, partition_count: int, now_ms: int, cut: Checkpoint | N
 
 
 def is_of_archive(decision: Decision) -> bool:
-    """Whether the decision answers such a question."""
     return decision.is_question and decision.call_id.startswith(_CALL_ID)
 
 
 def stated_cuts(
     history: PartitionHistory, facts: TopicFacts, decode: EventDecoder, outputs: OutputDecoder
 ) -> Iterator[Checkpoint]:
-    """The checkpoints of these topics that the questions in a partition state. `decode` reads `timeouts`."""
+    """Yield the cuts named by a partition's archive queries, skipping those that belong to another log."""
     topic = facts.input_topics[TIMEOUTS]
     name = facts.decisions_topic
     for _, _, key, value in history.read(topic, *history.bounds(topic)):

@@ -1,4 +1,4 @@
-"""Chooses the log: the one in the settings, otherwise the local broker, otherwise a file."""
+"""Select the log to use: the configured one, else the local broker, else a default SQLite file."""
 
 from functools import cache
 
@@ -16,10 +16,10 @@ NAME_ONE = "set EPOCHFENCE_BOOTSTRAP_SERVERS, or bootstrap_servers in epochfence
 
 
 def find_cluster(settings: Settings) -> str:
-    """The bootstrap servers in `settings`, otherwise the address of the running local broker.
+    """Return the configured bootstrap servers, or else the address of the running local broker.
 
-    Without either it raises a ClusterError that says what to do. Raises UsageError if the local broker needs a user and
-    the settings have none.
+    Raises ClusterError if there is neither, and UsageError if the settings name a file log or lack the SASL user that
+    the local broker requires.
     """
     if settings.log is not None:
         raise UsageError(f"the log is {settings.log}, and this needs a Kafka cluster: {NAME_ONE}")
@@ -34,12 +34,14 @@ def find_cluster(settings: Settings) -> str:
 
 
 def find_log(settings: Settings) -> str:
-    """The address of the log: `file:` and a path, or a cluster's bootstrap servers.
+    """Return the log's address: `file:<path>` or a cluster's bootstrap servers.
 
-    It is the one in `settings`, otherwise the running local broker, otherwise a file in the user's data folder. The
-    program's log names that file. A local broker without the topics does not take the place of a file that is in use:
-    another program, such as the demo, may have started it. Raises UsageError if a named file cannot hold a log, or if
-    the local broker needs a user and the settings have none.
+    Uses the configured log, else the running local broker, else a file in the user's data directory (with a warning).
+    An existing default file wins over a local broker without the topics, since another program, such as the demo, may
+    have started that broker.
+
+    Raises UsageError if the file path is unusable, or if the settings lack the SASL user that the local broker
+    requires.
     """
     if settings.log is not None:
         return address_of(path_of(settings.log))
@@ -61,7 +63,7 @@ def find_log(settings: Settings) -> str:
 
 
 def _has_topics(settings: Settings) -> bool:
-    """Whether the local broker has the topics. Also True if it does not answer."""
+    """Check for the `decisions` topic. Assume that it exists if the broker does not respond."""
     from confluent_kafka import KafkaException
 
     try:
@@ -77,7 +79,6 @@ def _tell_of_default(why: str, address: str) -> None:
 
 
 def refuse_without_user(settings: Settings, running: RunningBroker) -> None:
-    """Raise UsageError if the broker is secure and the settings name no user."""
     if running.clients is not None and "sasl.username" not in settings.kafka:
         raise UsageError(
             f"the local broker needs a user. {running.clients} has the settings of one for each role: give one with "
@@ -86,7 +87,7 @@ def refuse_without_user(settings: Settings, running: RunningBroker) -> None:
 
 
 def options_of(settings: Settings, address: str) -> str:
-    """The options by which a command finds this log."""
+    """Return the command-line options that select this log."""
     place = f"{'--log' if is_file(address) else '--bootstrap-servers'} {shell_word(address)}"
     is_default = settings.topic_prefix == type(settings).model_fields["topic_prefix"].default
     if is_default:

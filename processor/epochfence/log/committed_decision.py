@@ -1,4 +1,4 @@
-"""A committed decision with its place in the log."""
+"""A decoded decision together with its position in the log."""
 
 from collections import deque
 from collections.abc import Iterable
@@ -13,10 +13,11 @@ if TYPE_CHECKING:  # the codec is slow to import, and a client needs it only whe
     from epochfence.wire.codec import OutputDecoder
 
 NEARBY_BYTES = 8 << 20
+"""Memory limit for a search of the records just before a given offset."""
 
 
 class CommittedDecision(NamedTuple):
-    """A committed decision, and its place in the topic `decisions`. `timestamp_ms` is the broker's."""
+    """A committed decision with its position in the `decisions` topic and its broker timestamp."""
 
     decision: Decision
     partition: int
@@ -25,7 +26,7 @@ class CommittedDecision(NamedTuple):
 
 
 def newest_of_key(records: Iterable[CommittedRecord], key: bytes) -> list[CommittedRecord]:
-    """The last records with this key, as many as fit into NEARBY_BYTES."""
+    """Return the last records with this key, up to NEARBY_MAX_BYTES in total."""
     kept = deque[CommittedRecord]()
     size = 0
     for record in records:
@@ -38,7 +39,7 @@ def newest_of_key(records: Iterable[CommittedRecord], key: bytes) -> list[Commit
 
 
 def decision_of(topic: str, record: CommittedRecord, decoder: "OutputDecoder") -> CommittedDecision:
-    """The decision in a record of `decisions`. Raises LogError if the record is no decision."""
+    """Decode a record of `decisions`. Raises LogError if it is malformed."""
     try:
         decision = decoder.decision(record.value)
     except DecodeError as error:

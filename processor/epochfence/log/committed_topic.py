@@ -1,4 +1,4 @@
-"""Reads the committed records of `decisions` or `epoch-table`, on a cluster or in a file."""
+"""A common reader interface for the processor's output topics, on Kafka or in a SQLite file."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -13,7 +13,7 @@ from epochfence.wire.codec import SchemaLookup
 
 
 class CommittedTopic(AbstractContextManager["CommittedTopic"], Protocol):
-    """A topic of the processor. As a context manager it closes at the end."""
+    """A reader of the committed records in `decisions` or `epoch-table`."""
 
     @property
     def topic(self) -> str:
@@ -21,25 +21,24 @@ class CommittedTopic(AbstractContextManager["CommittedTopic"], Protocol):
 
     @property
     def partition_count(self) -> int:
-        """The pinned number of partitions, with which keys are hashed."""
+        """The partition count used to route keys, fixed when the log was created."""
 
     @property
     def present_count(self) -> int:
-        """The number of partitions that the topic has. An earlier release may have written to added ones."""
+        """The count including partitions added later, which an older release may have written to."""
 
     @property
     def lookup(self) -> SchemaLookup:
-        """The source of other writers' schemas."""
+        """Resolves the Avro schemas of other writers."""
 
     def all_of(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """Everything that these partitions hold now."""
+        """Return each partition's current offset range."""
 
     def from_now(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """The spans that select only the records that are committed from now on."""
+        """Return an empty span at the end of each partition, for following only new records."""
 
     def read(self, spans: Mapping[int, Span], *, follow: bool = False) -> Iterator[CommittedRecord]:
-        """The committed records of the spans, merged by the broker's timestamps. With `follow` it continues after the
-        spans until it must stop."""
+        """Yield the records in `spans` in broker timestamp order. With `follow`, keep tailing until stopped."""
 
 
 def open_topic(
@@ -50,10 +49,10 @@ def open_topic(
     stop: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda line: None,
 ) -> CommittedTopic:
-    """Open a topic by its name without the prefix. `epochfence.log.choice.find_log` gives the address.
+    """Open a topic by its unprefixed name, at an address from `epochfence.log.choice.find_log`.
 
-    While it reads, it calls `stop` at least every 100 ms; True ends the reading. It calls `notify` with a line for a
-    user if it has to wait. Raises UsageError if the topic is missing, ClusterError if no broker answers.
+    Reads poll `stop` at least every 100 ms and end when it returns True. `notify` receives a user-facing message when a
+    read has to wait. Raises UsageError if the topic is missing, and ClusterError if no broker responds.
     """
     if is_file(address):
         return FileCommittedLog(path_of(address), settings.topic_prefix, name, stop)

@@ -1,4 +1,8 @@
-"""The interface of the log: its records, how to read them, and where a task writes."""
+"""Record types and read/write protocols shared by the Kafka, SQLite and in-memory logs.
+
+All topics are co-partitioned by call id. A *history* reads one partition number across those topics. A *sink* writes
+the processor's output: one record per event to `decisions`, and call states to the compacted `epoch-table`.
+"""
 
 from collections.abc import Collection, Iterator
 from typing import NamedTuple, Protocol, runtime_checkable
@@ -6,13 +10,13 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from epochfence.errors import UsageError
 
 BESIDE_BODIES_BYTES = 128 << 10
-"""The room that a record has for ids, names and labels."""
+"""Space reserved in a record for ids, names and labels."""
 INPUT_MESSAGE_MAX_BYTES = 1 << 20
 """Largest record of an input topic, as in topics/*.yaml."""
 
 
 def decision_message_bytes(max_body_bytes: int) -> int:
-    """The room for a decision or a row of the table, which hold up to three bodies."""
+    """Return the size limit of a decision or table row, which holds up to three bodies (arguments or results)."""
     return BESIDE_BODIES_BYTES + 3 * max_body_bytes
 
 
@@ -21,7 +25,7 @@ class TooLargeError(UsageError):
 
 
 class LogRecord(NamedTuple):
-    """A committed record. `timestamp_ms` is the broker's."""
+    """A committed record with its broker timestamp."""
 
     offset: int
     timestamp_ms: int
@@ -33,30 +37,29 @@ SNAPSHOT_HEADER = "epochfence.snapshot"
 
 
 class RecordWithSnapshot(LogRecord):
-    """A record of `decisions` with a snapshot in its header (protocol, *Snapshots*)."""
+    """A decision record whose header holds a snapshot: an index of the partition's unfinished calls."""
 
     snapshot: bytes
 
 
 def with_snapshot(record: LogRecord, snapshot: bytes) -> LogRecord:
-    """The record together with this header."""
     carrier = RecordWithSnapshot(*record)
     carrier.snapshot = snapshot
     return carrier
 
 
 class Rows(NamedTuple):
-    """The keys and values of committed records that follow each other. A missing key is empty."""
+    """Keys and values of consecutive committed records. A null key becomes empty bytes."""
 
     first_offset: int
     pairs: list[tuple[bytes, bytes | None]]
 
 
 class Bounds(NamedTuple):
-    """The first offset of a partition that still exists, and the high watermark.
+    """A partition's earliest retained offset and its high watermark.
 
-    The high watermark must be read as read_uncommitted. With the last stable offset a start would miss the records that
-    a dead process left in an open transaction. (Measured: 6 contradictory calls and 93 wrong decisions in 9,000.)
+    Fetch the high watermark as read_uncommitted. With the last stable offset instead, crash recovery would miss records
+    behind a transaction that a dead process left open, and then contradict them.
     """
 
     earliest: int
@@ -64,25 +67,26 @@ class Bounds(NamedTuple):
 
 
 LOOK_BACK = 64
-"""A reader that begins in the middle of `decisions` reads this many offsets before its start. There it finds the
-checkpoint that the first run continues (protocol, *The seal*)."""
+"""How far before its start a reader of `decisions` begins, to find the previous checkpoint.
+
+The first transaction is valid only if it continues that checkpoint (docs/protocol.md, "The seal").
+"""
 _FIRST_STEP_BACK = 64
 _STEP_GROWTH = 8
 
 
 def look_back_from(start: int, earliest: int) -> int:
-    """The offset of `decisions` at which a reader begins if it wants the decisions from `start` on.
+    """Return the offset to seek to in order to read the decisions from `start` on.
 
-    A `start` before the partition's `earliest` offset stays as it is, so that the reading reports the missing records.
+    A `start` below `earliest` is returned unchanged, so that the read fails and reports the missing records.
     """
     return min(start, max(earliest, start - LOOK_BACK))
 
 
 def further_back(bounds: Bounds) -> Iterator[int]:
-    """The offsets at which to begin a search near the end, each further back than the one before.
+    """Yield start offsets for a search of a partition's tail, stepping back exponentially to the earliest offset.
 
-    The last records may belong to aborted transactions. The earliest offset is the last one. An empty partition gives
-    none.
+    One window may not be enough, as the tail can consist of aborted transactions. An empty partition yields nothing.
     """
     start = bounds.high_watermark
     step = _FIRST_STEP_BACK
@@ -93,13 +97,13 @@ def further_back(bounds: Bounds) -> Iterator[int]:
 
 
 class PartitionHistory(Protocol):
-    """The committed records of one partition of the topics."""
+    """Read access to the committed records of one partition number, across all topics."""
 
     def bounds(self, topic: str) -> Bounds:
-        """The bounds of a topic. Raises ClusterError if the cluster does not answer."""
+        """Fetch the partition's offset range. Raises ClusterError if the cluster does not respond."""
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """The committed records from offset `start` to before `end`. Waits until open transactions there have ended."""
+        """Yield the committed records in [start, end), waiting for any open transactions in that range."""
 
 
 @runtime_checkable
@@ -107,39 +111,39 @@ class LiveHistory(Protocol):
     """A history whose topics may have open transactions."""
 
     def stable_end(self, topic: str) -> int:
-        """The offset up to which `read` does not wait. Raises ClusterError if the cluster does not answer."""
+        """Return the last stable offset, up to which `read` never waits. May raise ClusterError."""
 
 
 @runtime_checkable
 class TimedHistory(Protocol):
-    """A history that can find a time without reading all records before it."""
+    """A history that can seek by timestamp."""
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
-        """The offset of the first record with this broker timestamp or a later one; otherwise the high watermark.
+        """Return the first offset at or after this broker timestamp, or the high watermark if there is none.
 
-        The record there may not be committed. Raises ClusterError if the cluster does not answer.
+        The record there may be uncommitted. May raise ClusterError.
         """
 
 
 @runtime_checkable
 class SearchableHistory(Protocol):
-    """A history that finds records faster than a reader of all records. It has no void decisions.
+    """A history that can filter faster than a full scan, and whose decisions are all valid.
 
-    Each method may also give records that were not asked for, so the caller checks them.
+    Results may include false positives, so callers must filter again.
     """
 
     def with_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
-        """The records from offset `start` to before `end` that have one of these keys."""
+        """Yield the records in [start, end) that have one of these keys."""
 
     def containing(self, topic: str, start: int, end: int, parts: Collection[bytes]) -> Iterator[LogRecord]:
-        """The records from offset `start` to before `end` whose value contains one of these parts."""
+        """Yield the records in [start, end) whose value contains one of these substrings."""
 
     def unfinished(self) -> Iterator[LogRecord]:
-        """The records of `epoch-table`, without the closed calls that have no late effect."""
+        """Yield the `epoch-table` records, skipping closed calls unless they have a late effect."""
 
 
 class Sink(Protocol):
-    """The open transaction, as a task sees it."""
+    """Writes to the processor's open transaction."""
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
         """Append to `decisions`."""
@@ -157,7 +161,7 @@ class SnapshotSink(Protocol):
 
 
 class TopicFacts(NamedTuple):
-    """Names and ids of the topics, and the pinned partition count. A topic may have more partitions."""
+    """Topic names and ids, and the partition count used for routing. A topic may have extra, unused partitions."""
 
     input_topics: tuple[str, ...]
     """Full names, in the order of INPUT_TOPICS."""
@@ -169,11 +173,11 @@ class TopicFacts(NamedTuple):
 
 
 TABLE_MAX_BEHIND = 20_000
-"""A table is behind by fewer decisions than this (protocol, *Checkpoint*). A start folds as many in a second."""
+"""`epoch-table` lags `decisions` by fewer records than this. Recovery replays that many in about a second."""
 
 
 class CommittedRecord(NamedTuple):
-    """A committed record with its place. `timestamp_ms` is the broker's."""
+    """A LogRecord that also names its partition."""
 
     partition: int
     offset: int
@@ -183,7 +187,7 @@ class CommittedRecord(NamedTuple):
 
 
 class Span(NamedTuple):
-    """The offsets of one partition from `start` to before `end`."""
+    """The offset range [start, end) of one partition."""
 
     start: int
     end: int

@@ -1,7 +1,7 @@
-"""Finds the broker that `epochfence broker start` runs on this machine, by the files in its directory.
+"""Locate the local Kafka broker through the state file that `epochfence broker start` writes.
 
-A program that names no log asks here, so this module imports Kafka's client only to connect. `epochfence.broker` starts
-and stops the broker.
+Every program without a configured log checks here, so the Kafka client is imported lazily. Starting and stopping the
+broker is left to `epochfence.broker`.
 """
 
 import json
@@ -47,7 +47,7 @@ class RunningBroker:
     pid: int
     directory: Path
     clients: Path | None = None
-    """The folder with a settings file for each user of a secure broker."""
+    """The directory of per-user settings files. None unless the broker uses TLS and SASL."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class BrokerState:
     pid: int | None = None
     token: str | None = None
     internal_port: int | None = None
-    """The port for a secure broker's own connections. None if it has neither TLS nor users."""
+    """The port of a secure broker's internal listener. None without TLS and SASL."""
 
 
 def default_directory() -> Path:
@@ -72,14 +72,14 @@ def default_directory() -> Path:
 
 
 class BrokerDirectory:
-    """The directory of a local broker. Its state file has the ports and the process."""
+    """The local broker's data directory and state file."""
 
     def __init__(self, path: Path | None = None) -> None:
         self.path = at_home(path or default_directory()).resolve()
         self.state_file = self.path / "broker.json"
 
     def status(self) -> RunningBroker | None:
-        """The broker if its process runs. It may not be ready yet."""
+        """Return the broker if its process is alive, even if it is not ready yet."""
         state = self.read_state()
         if state is None or state.pid is None or state.token is None or not is_ours(state.pid, state.token):
             return None
@@ -92,14 +92,13 @@ class BrokerDirectory:
         return RunningBroker(f"127.0.0.1:{state.port}", pid, self.path, clients)
 
     def admin(self) -> "AdminClient":
-        """A client with all permissions on the running broker, even a secure one."""
         from confluent_kafka.admin import AdminClient
 
         bootstrap_servers, options = self.own_access()
         return AdminClient({"bootstrap.servers": bootstrap_servers, **options}, logger=LIBRDKAFKA_LOGGER)
 
     def own_access(self) -> tuple[str, dict[str, Any]]:
-        """The address for this program's own connections, with all permissions, and librdkafka's settings for it."""
+        """Return the bootstrap address and librdkafka options for a connection with all permissions."""
         state = self.read_state()
         assert state is not None, "it was written before the process was started"
         if state.internal_port is None:
@@ -124,33 +123,31 @@ class BrokerDirectory:
             raise UsageError(f"{self.state_file} cannot be read: {error.strerror}") from None
 
     def write_state(self, state: BrokerState) -> None:
-        # Leave out empty values, so that an earlier version can read the state of a broker that is not secure.
+        # Omit None values, so that older releases can still read the state of a plaintext broker.
         fields = {name: value for name, value in asdict(state).items() if value is not None}
         replace_file(self.state_file, json.dumps(fields))
 
 
 def is_ours(pid: int, token: str) -> bool:
-    """Whether `pid` is the process with `token` in its command line.
-
-    The system reuses pids. The token is unique, so another process is never taken for the broker.
-    """
+    """Check that `pid` has the broker's unique token in its command line, since pids get reused."""
     _reap(pid)
     return token in _command_line(pid)
 
 
 def _command_line(pid: int) -> str:
-    """All arguments of `pid`; empty if the process does not exist or has ended."""
+    """Return the process's command line, or an empty string if it has exited."""
     if not Path("/proc/self").exists():
         return _command_line_by_ps(pid)
     deadline = time.monotonic() + _EXEC_PATIENCE_S
     while True:
         try:
             arguments = Path(f"/proc/{pid}/cmdline").read_bytes()
-            # Read after the last parenthesis, because the name in the parentheses may contain some.
+            # The format is `pid (name) state ...`, and the name may itself contain parentheses.
             state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
         except OSError:
             return ""
-        # A living process without arguments is just starting (or is a kernel thread, which never has any).
+        # An empty command line means a zombie or dead process (Z, X), a kernel thread, or an exec in progress. Retry
+        # for the last case.
         if arguments or state in "ZX" or time.monotonic() >= deadline:
             return arguments.decode("utf-8", "replace")
         time.sleep(_EXEC_POLL_S)
@@ -168,6 +165,6 @@ def _command_line_by_ps(pid: int) -> str:
 
 
 def _reap(pid: int) -> None:
-    """If the process is a child of this one and has ended, let the system remove it."""
+    """Reap the process if it is an exited child of this one."""
     with suppress(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)

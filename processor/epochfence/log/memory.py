@@ -1,4 +1,4 @@
-"""A log in memory, for tests. Its offsets and transactions behave as on a broker."""
+"""An in-memory log for tests, with Kafka's offset and transaction semantics."""
 
 from collections.abc import Iterator
 
@@ -7,7 +7,6 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 
 def memory_facts(prefix: str, partition_count: int) -> TopicFacts:
-    """The facts of topics in memory. The id of a topic comes from its name."""
     inputs = tuple(prefix + topic for topic in INPUT_TOPICS)
     decisions = f"{prefix}decisions"
     table = f"{prefix}epoch-table"
@@ -17,9 +16,9 @@ def memory_facts(prefix: str, partition_count: int) -> TopicFacts:
 
 
 class MemoryLog:
-    """One partition of the topics in `facts`. It is a PartitionHistory, and a task's Sink. One thread owns it.
+    """One partition of every topic. Implements PartitionHistory and Sink. Not thread-safe.
 
-    Control records and the records of aborted transactions take offsets, but no reader gets them.
+    As in Kafka, transaction markers and aborted records use up offsets but are invisible to readers.
     """
 
     def __init__(self, facts: TopicFacts) -> None:
@@ -33,39 +32,32 @@ class MemoryLog:
         self.pending: list[tuple[str, bytes, bytes | None]] = []
         """(topic, key, value) of each record in the open transaction."""
         self._snapshots: dict[int, bytes] = {}
-        """The snapshots of the pending records, by their index."""
+        """Snapshot headers by index in `pending`."""
 
     def bounds(self, topic: str) -> Bounds:
-        """The first offset and the high watermark. Nothing is ever deleted here."""
         return Bounds(0, self.ends[topic])
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """The committed records from offset `start` to before `end`."""
         return iter([record for record in self.topics[topic] if start <= record.offset < end])
 
     def append(self, topic: str, offset: int, timestamp_ms: int, key: bytes | None, value: bytes | None) -> None:
-        """Write a record outside the transaction. Its offset is `ends[topic]` or higher."""
+        """Write a record outside the transaction."""
         assert offset >= self.ends[topic]
         self.topics[topic].append(LogRecord(offset, timestamp_ms, key, value))
         self.ends[topic] = offset + 1
 
-    # ---- the transaction ------------------------------------------------------------------------------------------
-
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
-        """Add a record of `decisions` to the open transaction."""
         self.pending.append((self._decisions, key, value))
 
     def decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
-        """Add a record of `decisions` with a snapshot to the open transaction."""
         self._snapshots[len(self.pending)] = snapshot
         self.decision(partition, key, value)
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
-        """Add a record of `epoch-table` to the open transaction. None deletes the key."""
         self.pending.append((self._table, key, value))
 
     def commit(self, timestamp_ms: int = 0) -> None:
-        """Commit the transaction. Its records get the broker's timestamp `timestamp_ms`."""
+        """Commit the pending records, with `timestamp_ms` as their broker timestamp."""
         for index, (topic, key, value) in enumerate(self.pending):
             record = LogRecord(self.ends[topic], timestamp_ms, key, value)
             if index in self._snapshots:
@@ -75,7 +67,6 @@ class MemoryLog:
         self._write_markers()
 
     def abort(self) -> None:
-        """Abort the transaction."""
         for topic, _, _ in self.pending:
             self.ends[topic] += 1
         self._write_markers()

@@ -1,12 +1,11 @@
-"""How far back open work needs the log. An archive stops before that time, in all partitions.
+"""Work out how much history the open calls still need, so that archiving leaves it in the log.
 
-An open call needs more than its own records, and these lie in other partitions:
+An open call can depend on other calls and on ledgers (named, append-only lists), which may be in any partition:
 
-| the open call | needs | since |
-|---|---|---|
-| has a ledger `start` or `inner` | its `before`, its resources' claims, its inner calls | its own opening |
-| undoes a success | that success and all that the success needs | the opening of the success |
-| is a rollback | the calls of its conversation | the first entry of the conversation |
+- A call with a `start` or `inner` ledger needs its saved prior state, resource claims and nested calls, all written
+  since it opened.
+- An undo call needs everything since the successful call that it undoes opened.
+- A rollback needs the calls of its conversation, back to the conversation's first ledger entry.
 """
 
 import json
@@ -22,14 +21,14 @@ from epochfence.protocol.records import CallRecord
 
 
 class Need(NamedTuple):
-    """An open call, and the time from which on it needs the log."""
+    """The open call `call_id` needs all records written since `since_ms`."""
 
     since_ms: int
     call_id: str
 
 
 def keys_to_look_up(open_call: CallRecord) -> list[str]:
-    """The keys of `epoch-table` whose records say what an open call needs."""
+    """Return the `epoch-table` keys of the calls and ledgers that an open call depends on."""
     if open_call.incarnation is None:
         return []
     if is_undo(open_call.call_id):
@@ -41,14 +40,18 @@ def keys_to_look_up(open_call: CallRecord) -> list[str]:
 
 
 def needs(open_calls: Iterable[CallRecord], table: Mapping[str, CallRecord], retention_ms: int) -> list[Need]:
-    """The open calls that need other records, the oldest need first. `table` has the records of `keys_to_look_up`."""
+    """Return a RetentionNeed for each open call with dependencies, oldest first.
+
+    `table` must hold the existing records for the keys from `get_dependency_keys`.
+    """
     found = []
     for call in open_calls:
         records = [table[key] for key in keys_to_look_up(call) if key in table]
         if is_undo(call.call_id):
             if records:
                 found.append(Need(min(call.opened_at_ms, records[0].opened_at_ms), call.call_id))
-            elif retention_ms != UNTIL_ARCHIVED_MS:  # the success was remembered when its undo opened
+            # The target has expired, but was still retained when the undo opened, which bounds its age.
+            elif retention_ms != UNTIL_ARCHIVED_MS:
                 found.append(Need(call.opened_at_ms - retention_ms - call.timeout_ms, call.call_id))
         elif with_entries := [record.opened_at_ms for record in records if ledger_of(record).entries]:
             found.append(Need(min(call.opened_at_ms, *with_entries), call.call_id))
@@ -60,9 +63,9 @@ def _key_of(ledger: str) -> str:
 
 
 def _undone_by(undo: CallRecord) -> str:
-    """The call_id of the success that this undo rolls back.
+    """Return the id of the call that `undo` rolls back.
 
-    The undo's own id may be a hash, so this reads its idempotency key, which is the success's call_id or its CallRef.
+    The undo's own id may be hashed. Its idempotency key then names the target, as `call_id` or `call_id@incarnation`.
     """
     call_id, _, incarnation = undo.idempotency_key.rpartition("@")
     return undone_by(undo.call_id, {}) or (call_id if call_id and incarnation.isdecimal() else undo.idempotency_key)
@@ -72,4 +75,5 @@ def _conversation_of(rollback: CallRecord) -> str:
     try:
         return str(json.loads(rollback.arguments or b"")["conversation"])
     except (ValueError, KeyError, TypeError):
-        return ""  # another sender has chosen this call_id
+        # Not a real rollback: some other sender chose a call id that looks like one.
+        return ""

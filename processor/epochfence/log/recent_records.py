@@ -1,7 +1,8 @@
-"""The newest records that a connection has seen, so that it need not search the log for them.
+"""A per-connection cache of recent decisions and of log search results.
 
-A search takes several round trips or unpacks many records, and searches wait for each other. Fenced calls ask all the
-time about calls that have just ended. Committed records never change, so nothing here can be outdated.
+Clients constantly query calls that have just finished, and log searches are slow and run one at a time. Committed
+records are immutable, so entries never go stale. `seq` numbers a partition's decisions without gaps, and `call_seq`
+numbers those of one call.
 """
 
 from collections import OrderedDict, defaultdict, deque
@@ -12,24 +13,25 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import CommittedRecord
 
 _MOST_BYTES = 16 << 20
-"""For the decisions that were followed, and again for the results of searches."""
+"""Applies separately to the tail and to the search results."""
 _OVERHEAD_BYTES = 500
-"""The memory of a record's Python objects."""
+"""Estimated Python object overhead per record."""
 
 
 class RecentRecords:
-    """The newest decisions and the results of searches, each up to 16 MiB. Use it in one thread."""
+    """Caches the contiguous tail of each `decisions` partition, plus search results. Not thread-safe."""
 
     def __init__(self, decode: Callable[[CommittedRecord], CommittedDecision]) -> None:
         self._decode = decode
         self._order: deque[int] = deque()
+        """The partition of each record in the tail, oldest first."""
         self._of_partition: defaultdict[int, deque[CommittedRecord]] = defaultdict(deque)
         self._of_key: dict[tuple[int, bytes | None], list[CommittedRecord]] = {}
         self._kept: OrderedDict[object, tuple[Any, int]] = OrderedDict()
+        """Cache key -> (result, size in bytes), oldest first."""
         self._followed_bytes = self._kept_bytes = 0
 
     def follow(self, record: CommittedRecord) -> None:
-        """Add the next sealed decision of its partition."""
         self._order.append(record.partition)
         self._of_partition[record.partition].append(record)
         self._of_key.setdefault((record.partition, record.key), []).append(record)
@@ -37,7 +39,7 @@ class RecentRecords:
         self._forget_oldest()
 
     def precede(self, records: list[CommittedRecord]) -> None:
-        """Add the decisions of a partition that came before the first followed one."""
+        """Add the decisions that directly precede a partition's cached tail."""
         for record in reversed(records):
             self._order.appendleft(record.partition)
             self._of_partition[record.partition].appendleft(record)
@@ -55,12 +57,10 @@ class RecentRecords:
                 del self._of_key[oldest.partition, oldest.key]
 
     def has(self, partition: int, offset: int) -> bool:
-        """Whether this offset is among the followed ones."""
         records = self._of_partition[partition]
         return bool(records) and records[0].offset <= offset <= records[-1].offset
 
     def decision(self, partition: int, seq: int) -> CommittedDecision | None:
-        """The decision with this `seq`, if it was followed."""
         records = self._of_partition[partition]
         if not records:
             return None
@@ -75,9 +75,9 @@ class RecentRecords:
     def before(
         self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision] | None:
-        """The decisions about the same call before `later`, from the opening up to the first that is `enough`.
+        """Return the same call's decisions before `later`, oldest first, or None if any is not cached.
 
-        None if memory lacks one of them.
+        Stops after the first one that satisfies `stop_at`.
         """
         before: list[CommittedDecision] = []
         for committed in self._about(later):
@@ -88,7 +88,7 @@ class RecentRecords:
         return None
 
     def _about(self, later: CommittedDecision) -> Iterator[CommittedDecision]:
-        """The decisions in memory about the incarnation of `later`: first the searched, then the followed ones."""
+        """Yield the cached decisions with the same call id and incarnation: search results first, then the tail."""
         decision = later.decision
         yield from self.kept((decision.call_id, decision.incarnation)) or ()
         for record in self._of_key.get((later.partition, decision.call_id.encode()), ()):
@@ -96,12 +96,11 @@ class RecentRecords:
                 yield committed
 
     def keep_first_decisions(self, later: CommittedDecision, first: list[CommittedDecision]) -> None:
-        """Keep the result of a search for the decisions before `later`."""
         bodies = [body for committed in first for body in bodies_of(committed)]
         self.keep((later.decision.call_id, later.decision.incarnation), first, *bodies)
 
     def keep(self, name: object, value: object, *bodies: bytes | None) -> None:
-        """Keep the result of a search. Its `bodies` give its size."""
+        """Cache a search result. `bodies` are its large fields, used to estimate its size."""
         size = sum(len(body or b"") + _OVERHEAD_BYTES for body in (None, *bodies))
         self._kept_bytes += size - self._kept.pop(name, (None, 0))[1]
         self._kept[name] = value, size
@@ -109,12 +108,11 @@ class RecentRecords:
             self._kept_bytes -= self._kept.popitem(last=False)[1][1]
 
     def kept(self, name: object) -> Any:
-        """The value that was kept under this name, or None."""
         return self._kept.get(name, (None, 0))[0]
 
 
 def bodies_of(committed: CommittedDecision) -> tuple[bytes | None, ...]:
-    """The parts of a decision that may be large."""
+    """Return the fields of a decision that may be large."""
     decision = committed.decision
     if decision.dispatch is None:
         return decision.payload, None, None

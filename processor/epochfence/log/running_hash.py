@@ -1,4 +1,8 @@
-"""The chain: two running SHA-256 values over the decisions and their inputs (protocol, *Checkpoint*)."""
+"""A partition's hash chain: one running SHA-256 over its decisions, and one over their input records.
+
+For each transaction, `new head = SHA-256(old head + the transaction's records)`. The head is stored in the
+transaction's checkpoint, so that an audit can detect altered or missing records (docs/protocol.md, "Checkpoint").
+"""
 
 from hashlib import sha256
 from typing import Final
@@ -10,10 +14,9 @@ _PIECE_BYTES: Final = 1 << 15
 
 
 class _Hash:
-    """SHA-256 of `first` and of all that is added.
+    """A SHA-256 that buffers its input into chunks that fit the CPU cache.
 
-    It hashes in pieces that fit into the CPU's cache. A call for each small part is slower, and so is one copy of a
-    whole transaction.
+    This is faster than both one update per small part and joining a whole transaction.
     """
 
     def __init__(self, first: bytes) -> None:
@@ -38,7 +41,7 @@ class _Hash:
 
 
 class RunningChain:
-    """The chain of one partition. `head` has the values after the last transaction."""
+    """The chain of one partition. `head` holds the hashes as of the last commit."""
 
     def __init__(self, head: Chain = START) -> None:
         self.head = head
@@ -50,18 +53,16 @@ class RunningChain:
         self._decisions.add(body)
 
     def add_input(self, topic: bytes, offset: int, key: bytes | None, value: bytes | None) -> None:
-        """Add the input record of the decision. The hash takes the offset as 8 bytes, big-endian."""
         self._inputs.add(topic)
         self._inputs.add(offset.to_bytes(8, "big"))
         self._inputs.add(key or b"")
         self._inputs.add(value or b"")
 
     def next_head(self) -> Chain:
-        """The head with everything that the current transaction has added."""
         return Chain(self._decisions.digest(), self._inputs.digest())
 
     def commit(self, head: Chain) -> None:
-        """Continue from this head after the commit of its transaction."""
+        """Advance to `head` once its transaction has committed."""
         self.head = head
         self.undo()
 

@@ -1,7 +1,9 @@
-"""Reads the decisions that count in a range of one partition (protocol, *The seal*).
+"""Read the valid decisions in a fixed offset range of one partition.
 
-The audit, the archive and the searches of a client read the past through this module. `sealed_records.py` is for
-readers that follow several partitions, and that must stop at a gap.
+A decision is valid, or *sealed*, once a checkpoint ends its transaction and continues the previous checkpoint. A
+delayed Kafka commit or abort can expose other, *void* decisions, which are skipped (docs/protocol.md, "The seal").
+
+Used by the audit, the archiver and client lookups. Readers that tail the log use `sealed_records.py`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -16,20 +18,14 @@ Record = TypeVar("Record", bound=LogRecord | CommittedRecord)
 
 
 def only_sealed(records: Iterable[Record], decoder: OutputDecoder) -> Iterator[Record]:
-    """Filter the records of one partition: a decision passes only if a checkpoint among them seals it.
-
-    Records that are no decision pass too.
-    """
+    """Yield the decisions that a checkpoint among `records` seals, plus any undecodable records."""
     seal: Seal[Record] = Seal()
     for record in records:
         yield from _take(seal, record, decoder)
 
 
 def _take(seal: Seal[Record], record: Record, decoder: OutputDecoder) -> list[Record]:
-    """Give the next record to the seal, and return the records that it seals.
-
-    A record that is no decision is returned at once, so that the reader can report it.
-    """
+    """Add a record and return those that it seals. An undecodable one is passed through for the caller to report."""
     try:
         seq, checkpoint = decoder.glance(record.value)
     except DecodeError:
@@ -38,10 +34,7 @@ def _take(seal: Seal[Record], record: Record, decoder: OutputDecoder) -> list[Re
 
 
 class SealedRange:
-    """The records of `decisions` within `bounds` that count, in order. `topic` is the full name of `decisions`.
-
-    Iterate over it once. It decodes few of the records, and holds one transaction in memory.
-    """
+    """A single-use iterable of the sealed decisions within `bounds`. Buffers one transaction at a time."""
 
     def __init__(self, history: PartitionHistory, topic: str, decoder: OutputDecoder, bounds: Bounds) -> None:
         self._history = history
@@ -52,7 +45,7 @@ class SealedRange:
 
     @property
     def cut_off(self) -> int | None:
-        """After the reading: a missing seq because of which no later decision counts, or None."""
+        """After iteration: the missing sequence number that made all later decisions void, if any."""
         return self._seal.cut_off
 
     def __iter__(self) -> Iterator[LogRecord]:
@@ -60,14 +53,14 @@ class SealedRange:
         if start >= end:
             return
         log_start, log_end = self._history.bounds(self._topic)
-        # 1. Begin before the range, to see the checkpoint that its first run must continue.
+        # Start early, to see the checkpoint that the first transaction must continue.
         for record in self._history.read(self._topic, look_back_from(start, log_start), end):
             for sealed in _take(self._seal, record, self._decoder):
                 if sealed.offset >= start:
                     yield sealed
         if not self._seal.unsealed:
             return
-        # 2. The range ends inside a run. Read on until a checkpoint says whether the run counts.
+        # The range ends inside a transaction. Read up to its checkpoint to learn whether it is valid.
         for record in self._history.read(self._topic, end, log_end):
             for sealed in _take(self._seal, record, self._decoder):
                 if start <= sealed.offset < end:

@@ -1,7 +1,8 @@
-"""Gives out only those records of `decisions` that count (protocol, *The seal*).
+"""Filter a live stream of `decisions` records down to the valid ones.
 
-It holds a decision until the checkpoint of its run has come. In a sound log both come with the same fetch, because a
-transaction becomes visible as a whole.
+A decision is valid, or *sealed*, once a checkpoint ends its transaction and continues the previous checkpoint. A
+delayed Kafka commit or abort can expose other, *void* decisions, which no client may act on (docs/protocol.md, "The
+seal"). Decisions are therefore buffered until their checkpoint arrives, normally in the same fetch.
 """
 
 from collections.abc import Iterable, Mapping
@@ -18,31 +19,24 @@ from epochfence.wire.errors import DecodeError
 log = Log()
 
 _HELD_MAX_BYTES = 64 << 20
-"""If the held records are larger than this, only one partition is fetched further."""
 
 
 class Sealed(NamedTuple):
-    """The result of a fetch."""
-
     records: list[CommittedRecord]
     next_offsets: dict[int, int]
-    """For each partition that has moved, the offset where a later reader may begin."""
+    """For each partition that advanced, a safe offset for a new reader to resume from."""
     read_to: dict[int, int]
-    """For each partition, the offset up to which all decisions that count were given out."""
+    """For each partition, the offset below which all sealed decisions have been returned."""
 
 
 def lost_decisions(topic: str, number: int, seq: int) -> LogError:
-    """The error of a reader that finds a gap."""
     return LogError(
         f"{topic}[{number}]: seq {seq} is missing: decisions were lost. `epochfence audit verify` lists all faults"
     )
 
 
 class SealedRecords:
-    """Takes the records of several partitions, each in the order of its offsets.
-
-    Records before the offsets in `start` are not given out.
-    """
+    """Buffers decisions per partition until they are sealed. Those before `start_offsets` are checked but dropped."""
 
     def __init__(self, topic: str, decoder: OutputDecoder, start: Mapping[int, int] | None = None) -> None:
         self._topic = topic
@@ -51,13 +45,11 @@ class SealedRecords:
         self._seals: dict[int, Seal[CommittedRecord]] = {}
         self._held_bytes: dict[int, int] = {}
         self._void: set[int] = set()
-        """Partitions with void decisions after the newest checkpoint that counts."""
 
     def take(self, record: CommittedRecord) -> list[CommittedRecord]:
-        """Take the next record of its partition. Returns the records that it seals.
+        """Add a partition's next record and return the records that it seals.
 
-        A record that is no decision is returned at once, so that the reader can refuse it. Raises LogError if decisions
-        are missing.
+        An undecodable record is passed through for the caller to reject. Raises LogError if decisions are missing.
         """
         number = record.partition
         seal = self._seals.get(number)
@@ -88,7 +80,6 @@ class SealedRecords:
         return sealed
 
     def of(self, fetched: Fetched) -> Sealed:
-        """The records that a fetch seals."""
         records: list[CommittedRecord] = []
         next_offsets: dict[int, int] = {}
         for record in fetched.records:
@@ -99,10 +90,11 @@ class SealedRecords:
         read_to: dict[int, int] = {}
         for number, offset in fetched.next_offsets.items():
             if number in fetched.at_end:
-                self._held_bytes.pop(number, None)  # the next decision must come from a processor first
+                # There is nothing more to fetch here, so other partitions must not be paused in favor of this one.
+                self._held_bytes.pop(number, None)
             if number in fetched.at_end or not self.unsealed(number):
                 read_to[number] = offset
-            # Do not store a position after void decisions. The position stays after the newest checkpoint that counts.
+            # Never resume after void or unsealed decisions: stay right after the last valid checkpoint.
             if offset >= self._start.get(number, 0) and number not in self._void and not self.unsealed(number):
                 next_offsets[number] = offset
         return Sealed(records, next_offsets, read_to)
@@ -119,20 +111,19 @@ class SealedRecords:
         )
 
     def refuse_cut_off(self, number: int) -> None:
-        """Call this at the end of a reading. Raises LogError if all later decisions are void because one is missing."""
+        """After a read, raise LogError if a missing decision has made all later ones void."""
         seal = self._seals.get(number)
         if seal is not None and seal.cut_off is not None:
             raise lost_decisions(self._topic, number, seal.cut_off)
 
     def unsealed(self, number: int) -> list[CommittedRecord]:
-        """The decisions of a partition that wait for their checkpoint."""
         seal = self._seals.get(number)
         if seal is None:
             return []
         return seal.unsealed
 
     def to_pause(self, partitions: Iterable[int]) -> set[int]:
-        """The partitions to fetch no further for now, so that the held records stay within the limit."""
+        """When over the memory limit, select all partitions except the fullest, so that it can drain."""
         if len(self._held_bytes) < 2 or sum(self._held_bytes.values()) <= _HELD_MAX_BYTES:
             return set()
         most = max(self._held_bytes, key=self._held_bytes.__getitem__)

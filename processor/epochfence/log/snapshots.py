@@ -1,6 +1,8 @@
-"""Finds the newest snapshot of a partition, and the decisions that it lists (protocol, *Snapshots*).
+"""Find a partition's unfinished calls from a snapshot, without reading the whole log.
 
-A snapshot only saves time. If none is found, or if it does not agree with the log, the reader reads everything.
+The processor periodically attaches a *snapshot* to a decision's header. It lists the sequence numbers (`seq`) of the
+decisions about unfinished calls (docs/protocol.md, "Snapshots"). This is only an optimization: if there is no snapshot,
+or it disagrees with the log, the caller falls back to a full read.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,8 +22,11 @@ from epochfence.wire.snapshots import decode_snapshot
 log = Log()
 
 _SEARCH_OFFSETS = (2_100, 3_200, 4_800, 7_200, 11_000, 16_000, 32_000, 64_000, 128_000)
-"""How far back each step reads. The first covers the usual interval of snapshots, with a marker for each decision.
-The last covers the longest interval and a full transaction."""
+"""How many offsets back from the end each search step reads.
+
+The first covers the usual snapshot interval with a commit marker after every decision. The last covers the longest
+interval plus a full transaction.
+"""
 
 LookUp = Callable[[list[int]], list[CommittedDecision]]
 """Returns the decisions of one partition with these ascending `seq`. Raises LogError if one is missing."""
@@ -35,15 +40,13 @@ class FoundSnapshot(NamedTuple):
 
 
 class _Glance(NamedTuple):
-    """What the search keeps of a decision. `carrier` is its record, if that has a snapshot."""
-
     seq: int
     checkpoint: Checkpoint | None
     carrier: RecordWithSnapshot | None
 
 
 class OpenWork(NamedTuple):
-    """The decisions about unfinished calls before the offset `read_from`, in their order."""
+    """The decisions about unfinished calls before offset `read_from`, where the caller resumes normal reading."""
 
     decisions: list[CommittedDecision]
     read_from: int
@@ -52,7 +55,7 @@ class OpenWork(NamedTuple):
 def newest_snapshot(
     history: PartitionHistory, topic: str, decoder: OutputDecoder, bounds: Bounds
 ) -> FoundSnapshot | None:
-    """The newest readable snapshot within `bounds` whose decision counts. None if there is none near the end."""
+    """Return the newest valid snapshot within `bounds`, or None if there is none near the end."""
     glances: list[_Glance] = []
     end = bounds.high_watermark
     for back in _SEARCH_OFFSETS:
@@ -80,10 +83,10 @@ def _glance_at(record: LogRecord, decoder: OutputDecoder) -> _Glance:
 
 
 def _carriers(glances: Iterable[_Glance], *, is_whole: bool) -> list[RecordWithSnapshot]:
-    """The records with a snapshot that are known to count.
+    """Return the snapshot records whose transactions are sealed, that is, continue the chain of checkpoints.
 
-    A reading that begins in the middle takes its first run on trust. So a later run must continue it, and the log must
-    not end with runs that contradict it.
+    A scan that starts mid-log cannot verify its first transaction. It is trusted only if a later one continues it, and
+    the log does not end in transactions that contradict it.
     """
     seal: Seal[int] = Seal()
     carriers = []
@@ -105,7 +108,7 @@ def _carriers(glances: Iterable[_Glance], *, is_whole: bool) -> list[RecordWithS
 
 
 def listed_work(found: FoundSnapshot, look_up: LookUp, tool_prefix: str = "", first_seq: int = 0) -> OpenWork | None:
-    """Read the listed decisions of some tools from `first_seq` on. None if the log has other decisions there."""
+    """Fetch the snapshot's decisions for matching tools, from `first_seq` on. Return None if the log disagrees."""
     snapshot = found.snapshot
     listed_for = {seq: entry.incarnation for entry in snapshot.entries for seq in entry.seqs}
     read_from = found.offset

@@ -1,4 +1,4 @@
-"""The descriptions of the topics in topics/*.yaml. topics/README.md explains their form."""
+"""Topic names, and the topic specifications in topics/*.yaml (see topics/README.md)."""
 
 import re
 from functools import cache
@@ -31,7 +31,7 @@ SCHEMAS = "schemas"
 OUTCOMES = "outcomes"
 PUBLISHED_DECISIONS = "published-decisions"
 CALL_TOPICS = (*INPUT_TOPICS, DECISIONS, EPOCH_TABLE)
-"""The six topics keyed by call. Each has at least the pinned number of partitions."""
+"""The six topics that are co-partitioned by call id."""
 
 Role = Literal[
     "admin",
@@ -52,7 +52,7 @@ Role = Literal[
 
 
 def needed_message_bytes(max_body_bytes: int, name: str = DECISIONS) -> int:
-    """The smallest max.message.bytes with which a topic can hold bodies of this size."""
+    """Return the smallest max.message.bytes that lets a topic hold arguments or results of this size."""
     if name in INPUT_TOPICS:
         return min(INPUT_MESSAGE_MAX_BYTES, max_body_bytes + 2 * BESIDE_BODIES_BYTES)
     return decision_message_bytes(max_body_bytes) if name in (DECISIONS, EPOCH_TABLE) else 2 * BESIDE_BODIES_BYTES
@@ -85,14 +85,14 @@ class TopicSpec(_TopicFilePart):
     config: dict[str, str | int | float | bool]
 
     def topic_config(self, replication: int) -> dict[str, str]:
-        """The settings of this topic for Kafka, if each partition has `replication` copies."""
+        """Return the Kafka topic config for this replication factor."""
         copies = self.min_insync_replicas.laptop if replication == 1 else self.min_insync_replicas.cluster
         return {name: _kafka_text(value) for name, value in {**self.config, "min.insync.replicas": copies}.items()}
 
 
 @cache
 def load_topic_specs() -> dict[str, TopicSpec]:
-    """The topics by name, inputs first. Raises ValueError if a file does not have the right form."""
+    """Return the specs by topic name, input topics first. Raises ValueError for a malformed file."""
     specs = {name: TopicSpec.model_validate(yaml.safe_load(text)) for name, text in topic_texts().items()}
     order = (*CALL_TOPICS, SCHEMAS)
     if set(specs) != set(order) or any(spec.name != name for name, spec in specs.items()):
@@ -102,18 +102,18 @@ def load_topic_specs() -> dict[str, TopicSpec]:
 
 @cache
 def outcomes_spec() -> TopicSpec:
-    """The topic of `epochfence publish`. The processor does not need it."""
+    """Load the spec of the optional topic that `epochfence publish` writes."""
     return TopicSpec.model_validate(yaml.safe_load(outcomes_topic_text()))
 
 
 @cache
 def published_decisions_spec() -> TopicSpec:
-    """The topic of `epochfence publish --decisions`."""
+    """Load the spec of the optional topic that `epochfence publish --decisions` writes."""
     return TopicSpec.model_validate(yaml.safe_load(published_decisions_topic_text()))
 
 
 def topic_name(prefix: str, name: str) -> str:
-    """The name of the topic on the cluster. Raises UsageError if Kafka does not allow the prefix."""
+    """Return the full topic name. Raises UsageError if Kafka does not allow the prefix."""
     if not re.fullmatch(r"[A-Za-z0-9._-]{0,200}", prefix):
         raise UsageError(f"the topic prefix {prefix!r} must be at most 200 letters, digits, dots, dashes, underscores")
     return prefix + name

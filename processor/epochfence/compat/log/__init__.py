@@ -1,1 +1,1 @@
-"""The file logs of earlier releases."""
+"""Migrations for SQLite logs written by older releases."""

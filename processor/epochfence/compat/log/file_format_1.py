@@ -1,4 +1,7 @@
-"""Migrates the tables of a file log of 0.2.0, which has neither packs nor loans."""
+"""Migrate a SQLite log from format 1 (release 0.2.0) to format 2.
+
+Format 2 adds packs (compressed batches of records) and the `loan` column, a back-reference to bytes stored in an event.
+"""
 
 import sqlite3
 
@@ -10,6 +13,7 @@ def migrate_format_1(db: sqlite3.Connection, records: Records, partitions: int) 
     for number in range(partitions):
         records.create_packs(number)
         db.execute(f'ALTER TABLE "epoch-table-{number}" ADD COLUMN loan BLOB')
-        # A reader of 0.2.0 may have the file open. Without this column it fails, and does not skip the packs.
+        # A 0.2.0 reader may still have the file open. Renaming a column makes it fail instead of silently missing the
+        # packed records.
         for topic in (*PACKED_TOPICS, "epoch-table"):
             db.execute(f'ALTER TABLE "{topic}-{number}" RENAME COLUMN timestamp_ms TO time_ms')

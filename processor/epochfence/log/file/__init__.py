@@ -1,4 +1,8 @@
-"""A log in a SQLite file, for one machine without Kafka. It has the same topics, partitions, offsets and times."""
+"""The SQLite log backend, for a single machine. It models Kafka's topics, partitions, offsets and timestamps.
+
+Only the processor writes to the file (`database.py`). Clients start it on demand (`starting.py`), send it events over a
+Unix socket (`messages.py`), and read past records directly from the file (`history.py`).
+"""
 
 from epochfence.errors import require_posix
 

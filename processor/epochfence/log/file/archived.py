@@ -1,18 +1,20 @@
-"""A log file's notes about its archived records, and the orders that `epochfence archive` gives its processor.
+"""The commands and metadata keys used to archive a SQLite log.
 
-Only the processor writes to the file. So the command sends each step as an order, and the processor carries it out
-between two transactions.
+Only the processor writes to the file, so `epochfence archive` sends it each step as a command, which it runs between
+two transactions: EXPIRE closed calls, DROP archived records, SWEEP leftovers that are no longer needed, and reclaim
+disk space with SHRINK, VACUUM or TRUNCATE_WAL.
 """
 
 import json
 from typing import NamedTuple
 
 FOLDER_NOTE = "archive folder"
-"""The note with the path of the archive."""
 
 ORDER = 255
-"""In place of an input, this marks a message as an order. Its key is the order's word, and its value is JSON. The
-answer is a `Taken`, whose `partition` is 1 if the order must be repeated, and whose `offset` is the result."""
+"""The `EventToAppend.topic_index` that marks a command. The key is its name, and the value its JSON arguments.
+
+The response is an `AppendAck`, with `has_more` in its `partition` field and `result` in its `offset` field.
+"""
 FORGET = b"forget"
 DROP = b"drop"
 SWEEP = b"sweep"
@@ -22,17 +24,16 @@ EMPTY_WAL = b"empty wal"
 
 
 class OrderResult(NamedTuple):
-    """The result of an order."""
+    """A command's result. If `has_more` is set, the command must be sent again."""
 
     has_more: bool
     result: int = 0
 
 
 def checkpoint_note(number: int) -> str:
-    """The note with the checkpoint before a partition's first decision, in hex."""
+    """Return the metadata key of a partition's last archived checkpoint, which is stored in hex."""
     return f"archived checkpoint {number}"
 
 
 def order_text(**values: int | str) -> bytes:
-    """The value of an order."""
     return json.dumps(values).encode()

@@ -1,4 +1,4 @@
-"""Reads `decisions` or `epoch-table` of a log in a file: all that is there now, or new records too."""
+"""Read or tail the `decisions` or `epoch-table` topic of a SQLite log."""
 
 import heapq
 import time
@@ -13,7 +13,7 @@ _LOOK_EVERY_S = 0.05
 
 
 class FileCommittedLog:
-    """Reads one topic of the processor. A file has no open transactions and no void decisions, so this never waits."""
+    """The SQLite implementation of CommittedTopic. Every visible record is final, so reads never wait."""
 
     def __init__(self, path: Path, prefix: str, name: str, stop: Callable[[], bool]) -> None:
         """Raises UsageError if there is no log at `path`, or it has another prefix."""
@@ -32,19 +32,19 @@ class FileCommittedLog:
         self._log.close()
 
     def all_of(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """Everything that these partitions hold now."""
+        """Return each partition's current offset range."""
         return {
             number: Span(self._log.begin(self._name, number), self._log.end(self._name, number))
             for number in partitions
         }
 
     def from_now(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """Empty spans at the present ends, for a reader that wants only new records."""
+        """Return an empty span at the end of each partition, for following only new records."""
         ends = {number: self._log.end(self._name, number) for number in partitions}
         return {number: Span(end, end) for number, end in ends.items()}
 
     def read(self, spans: Mapping[int, Span], *, follow: bool = False) -> Iterator[CommittedRecord]:
-        """The records of the spans in the order of their times. With `follow` it goes on until `stop` returns True."""
+        """Yield the records in `spans` in timestamp order. With `follow`, keep tailing until `stop` returns True."""
         with errors_named(self._log.path):
             yield from self._read(spans)
             positions = {number: span.end for number, span in spans.items()}
@@ -56,7 +56,6 @@ class FileCommittedLog:
                 positions = ends
 
     def _read(self, spans: Mapping[int, Span]) -> Iterator[CommittedRecord]:
-        """The records of all partitions in the order of their times."""
         records = [self._records(number, span) for number, span in spans.items() if span.start < span.end]
         for record in heapq.merge(*records, key=lambda record: record.timestamp_ms):
             if self._stop():
@@ -64,7 +63,8 @@ class FileCommittedLog:
             yield record
 
     def _records(self, number: int, span: Span) -> Iterator[CommittedRecord]:
-        if self._name == "epoch-table":  # its records can move during the reading, so the span does not count
+        # Ignore the span for the table: an update moves a row to a new offset, possibly past the span's end.
+        if self._name == "epoch-table":
             rows = self._log.table_rows(number)
         else:
             rows = self._log.rows(self._name, number, *span, whole=True)

@@ -1,14 +1,16 @@
-"""The topics in a SQLite file. All SQL statements for it are here and in records.py.
+"""Store the log's topics in a SQLite file. All of its SQL is here and in records.py.
 
-Each partition of a topic is a table, with Kafka's name for its folder: `tool-calls-0`. It has the columns of a record:
-offset, broker time, key, value. Older records are in packs. `epoch-table` has only the newest record of each key, with
-columns that a start and the forgetting of calls need. The row of a closed call has a loan (packs.py) in place of long
-arguments. Transactions take no offsets in `decisions`, so a decision has the offset `seq` - 1.
+Each topic-partition is a table, such as `tool-calls-0`, with the columns offset, timestamp, key and value. There are no
+transaction markers, so a decision's offset is its sequence number minus 1. Only the processor writes; WAL mode lets
+other processes read concurrently.
 
-Format 1 has neither packs nor loans. Programs of 0.2.0 can share a file until `upgrade`, which a processor calls
-unless it is held at rules 2.
+- `epoch-table` holds the latest state of each call, like a compacted topic: an update moves the row to a new offset.
+  Its extra columns are `closed_at_ms`, `is_late` and `loan`. The last is a back-reference that replaces a closed call's
+  arguments with their position in its ToolCall event.
+- Older records of the other topics are compressed in batches, called *packs*.
+- Archiving advances a partition's start offset, but *retains* earlier records that `epoch-table` still needs.
 
-Only the processor writes. SQLite's write-ahead log lets all others read at the same time.
+Format 1 (release 0.2.0) has no packs or back-references. The processor upgrades it unless pinned to rules version 2.
 """
 
 import base64
@@ -41,30 +43,28 @@ from epochfence.wire.fingerprint import schema_key
 from epochfence.wire.schemas import INPUT_TOPICS
 
 PARTITIONS = 4
-"""The partitions of each topic in a new file. It is the number in topics/*.yaml, so that the log can move to Kafka."""
+"""Matches topics/*.yaml, so that the log can be moved to Kafka."""
 TOPICS = (*INPUT_TOPICS, "decisions", "epoch-table")
 SCHEMAS = "schemas"
 _APPLICATION = 0x65706F63
-"""`epoc`. SQLite stores this id of the program, and tools like `file` show it."""
+"""ASCII `epoc`, stored in the SQLite header."""
 FORMAT = PACKS_FORMAT
 """The format of a new file."""
 _BUSY_S = 10.0
 _READERS_MS = 100
-"""The processor decides nothing while it waits for readers."""
+"""Short, because the processor is stalled while it waits for readers."""
 _WAL_PAGES = 4_000
-"""How many pages of 4 KiB the write-ahead log collects before they go into the file. That takes two more writes to the
-disk."""
+"""WAL size, in 4 KiB pages, that triggers a SQLite checkpoint. Each checkpoint costs two extra syncs."""
 _TOO_MANY_OPEN = (errno.EMFILE, errno.ENFILE)
 _MOST_AT_ONCE = 100
-"""Rows that are fetched while a fork waits. A row has up to a megabyte."""
+"""Small, because a fetch blocks fork() and a row can be a megabyte."""
 _CALLS = INPUT_TOPICS.index("tool-calls")
 _FREE_AT_ONCE = 2_000
 _LOAN_FROM_BYTES = 48
-"""Shorter arguments stay in their row."""
 
 
 class TableRow(NamedTuple):
-    """A row of `epoch-table`. A checkpoint, or an unreadable record, only has a value."""
+    """A row of `epoch-table`. Checkpoints and undecodable records set only the key and value."""
 
     key: bytes
     value: bytes
@@ -72,16 +72,14 @@ class TableRow(NamedTuple):
     is_late: bool = False
     """Whether the effect of this closed call may still exist."""
     opened_with: tuple[int, bytes] | None = None
-    """The offset of a closed call's ToolCall, and the arguments that both have."""
+    """For a closed call: (offset of its ToolCall, the argument bytes that this row repeats)."""
 
 
 class LogFile:
-    """A connection to the file at `path`, for one thread. As a context manager it closes at the end.
+    """A connection to a log file. Not thread-safe.
 
-    With `writable` a missing file is created with the topics of `prefix`, in `format`. Otherwise it is only read, and
-    must exist.
-
-    Raises UsageError if it is another kind of file, LogError if it is damaged, ClusterError for a failure of the disk.
+    With `writable`, a missing file is created from `prefix`, `format` and `partitions`; otherwise it must exist. Raises
+    UsageError if the file is not a log, LogError if it is corrupt, and ClusterError if the disk fails.
     """
 
     def __init__(
@@ -125,8 +123,7 @@ class LogFile:
         self.close()
 
     def close(self) -> None:
-        """Close the connection. The last one to close moves the write-ahead log into the file and deletes SQLite's
-        other files."""
+        """Close the connection. The last one to close checkpoints the WAL and deletes `-wal` and `-shm`."""
         with sqlite_use:
             (self._side_files or self._db).close()
 
@@ -143,12 +140,11 @@ class LogFile:
             raise UsageError(f"{self.path} was written by a newer epochfence: use that version")
 
     def _create(self, prefix: str, format: int, partitions: int) -> None:
-        """Set the modes in which a commit survives a loss of power, and create the tables and schemas that are
-        missing."""
+        """Configure commits to survive a power loss, and create any missing tables and Avro schemas."""
         if self._query_value("PRAGMA page_count") == 0:
             self._db.execute("PRAGMA auto_vacuum = INCREMENTAL")  # so that free pages can leave the file
-        # EXTRA is like FULL, and also syncs the folder. Otherwise a power cut could bring back the journal of the new
-        # file, and SQLite would undo everything in the file.
+        # Unlike FULL, EXTRA also syncs the directory. Otherwise a power loss could resurrect a new file's rollback
+        # journal, and SQLite would roll back the entire file.
         self._db.execute("PRAGMA synchronous = EXTRA")
         if self._query_value("PRAGMA journal_mode = WAL") != "wal":
             raise UsageError(
@@ -165,11 +161,12 @@ class LogFile:
             self._write_schemas()
 
     def _write_schemas(self) -> None:
-        """Write the schemas of this program, so that an old reader can read a new writer."""
+        """Store this release's Avro schemas, so that older readers can decode its records."""
         texts = [schema_text(name) for name in (*schema_names(), *earlier_schema_names())]
         written = sha256("".join(texts).encode()).hexdigest()
+        # Skip if unchanged, since each fingerprint takes a millisecond to compute.
         if self.note("schemas of", written) == written:
-            return  # a fingerprint takes a millisecond
+            return
         there = {key for _, _, key, _ in self.rows(SCHEMAS, 0, 0, ALL)}
         by_key = {schema_key(text).encode(): text.encode() for text in texts}
         missing = [(key, text) for key, text in by_key.items() if key not in there]
@@ -199,11 +196,10 @@ class LogFile:
 
     @property
     def format(self) -> int:
-        """The format of the file."""
         return int(self._query_value("PRAGMA user_version"))
 
     def upgrade(self) -> None:
-        """Give a file of format 1 the tables of format 2, in the open transaction. No record moves yet."""
+        """Migrate the tables from format 1 to format 2 in the open transaction, without packing any records."""
         if self.format >= FORMAT:
             return
         partitions = self._query_value("SELECT partitions FROM topics WHERE name = 'decisions'")
@@ -225,14 +221,13 @@ class LogFile:
         )
 
     def note(self, name: str, value: str) -> str | None:
-        """Store a fact about the file. Returns the earlier value."""
+        """Store a metadata value and return the previous one."""
         before = self.noted(name)
         if before != value:
             self._db.execute("INSERT OR REPLACE INTO about VALUES (?, ?)", (name, value))
         return before
 
     def noted(self, name: str) -> str | None:
-        """A fact that `note` has stored."""
         selected = self._query_rows("SELECT value FROM about WHERE name = ?", name)
         if not selected:
             return None
@@ -247,7 +242,7 @@ class LogFile:
             return self._db.execute(statement, values).fetchall()
 
     def _stream_rows(self, statement: str, *values: object) -> Iterator[Any]:
-        """The rows of one moment, a few at a time."""
+        """Yield a query's rows from one consistent snapshot, releasing the fork lock between batches."""
         with sqlite_use:
             cursor = self._db.execute(statement, values)
         while True:
@@ -261,11 +256,12 @@ class LogFile:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        """A transaction. At its end everything is on the disk, or nothing."""
+        """Run the block in a write transaction that is durable on exit."""
         with sqlite_use, errors_named(self.path):
             self._db.execute("BEGIN IMMEDIATE")
             try:
-                self.require_side_files()  # inside, so that no other processor starts between the check and the commit
+                # Check under the write lock, so that no other processor can start before the commit.
+                self.require_side_files()
                 yield
                 self._db.execute("COMMIT")
             except BaseException:
@@ -275,7 +271,7 @@ class LogFile:
                 raise
 
     def require_side_files(self) -> None:
-        """If the writer's lock or one of SQLite's files was deleted, save all commits and raise DiskError."""
+        """If `-lock`, `-wal` or `-shm` was deleted, checkpoint the WAL to save its commits, and raise DiskError."""
         if self._side_files is not None and (deleted := self._side_files.deleted()) is not None:
             with sqlite_use, suppress(sqlite3.Error):  # `close` retries
                 self._db.rollback()
@@ -283,12 +279,10 @@ class LogFile:
             raise DiskError(f"{deleted} was deleted while the log was in use. Leave the files beside a log alone")
 
     def sync(self) -> None:
-        """Write all readable records to the disk. Raises DiskError.
+        """Make all visible records durable. Raises DiskError on failure.
 
-        A commit is usually on the disk before a reader can see it. There is one exception:
-
-        1. A process has written a commit, but not to the disk yet, and is killed.
-        2. The next process opens the file. It reads the commit, which is only in the machine's memory.
+        If a process is killed between writing a commit and syncing it, its successor can read that commit while it is
+        still only in the page cache.
         """
         try:
             for path in (self.path.with_name(f"{self.path.name}-wal"), self.path.parent):
@@ -304,8 +298,7 @@ class LogFile:
         self._db.executemany(f'INSERT INTO "{topic}-{number}" VALUES (?, ?, ?, ?)', rows)
 
     def write_table(self, number: int, timestamp_ms: int, rows: Iterable[TableRow], gone: list[bytes]) -> None:
-        """Write these rows of `epoch-table` in their order. Each replaces the row with its key. The keys in `gone` are
-        deleted."""
+        """Delete `deleted_keys` from `epoch-table`, then upsert `rows` in order, each at a new offset."""
         table = f'"epoch-table-{number}"'
         if gone:
             self._db.executemany(f'DELETE FROM {table} WHERE "key" = ?', ((key,) for key in gone))
@@ -317,7 +310,7 @@ class LogFile:
         )
 
     def _with_loan(self, number: int, row: TableRow) -> tuple[bytes, bytes, int | None, bool, bytes | None]:
-        """The columns of a row, with a loan if its ToolCall has the same bytes."""
+        """Return the row's column values, replacing long arguments with a back-reference to the ToolCall."""
         if row.opened_with is not None and len(row.opened_with[1]) >= _LOAN_FROM_BYTES:
             offset, arguments = row.opened_with
             start = (self._records.value_at(INPUT_TOPICS[_CALLS], number, offset) or b"").find(arguments)
@@ -327,7 +320,7 @@ class LogFile:
         return row.key, row.value, row.closed_at_ms, row.is_late, None
 
     def shorten_table(self, number: int, rows: Iterable[TableRow]) -> None:
-        """Give loans to these rows of `epoch-table`. They keep their offsets and times."""
+        """Rewrite existing rows to use back-references, preserving their offsets and timestamps."""
         stored = [self._with_loan(number, row) for row in rows]
         self._db.executemany(
             f'UPDATE "epoch-table-{number}" SET value = ?, loan = ? WHERE "key" = ? AND loan IS NULL',
@@ -335,13 +328,13 @@ class LogFile:
         )
 
     def pack(self, number: int, input_ends: InputEnds) -> bool:
-        """Pack the oldest loose records of a partition, if they are enough for a round. Returns whether they were."""
+        """Compress one batch of the oldest unpacked records. Return False if there are too few."""
         return self._records.pack(number, input_ends)
 
     def write_anew(self) -> bool:
-        """Write the file again without free space, outside of a transaction. It needs room for two more copies.
+        """Rebuild the file without free pages, and return the result of `truncate_wal`.
 
-        Returns the result of `empty_wal`.
+        Must run outside a transaction, and needs disk space for two more copies of the file.
         """
         self.require_side_files()
         with sqlite_use, errors_named(self.path):
@@ -350,7 +343,7 @@ class LogFile:
         return self.empty_wal()
 
     def empty_wal(self) -> bool:
-        """Move the write-ahead log into the file, and cut it off. Returns False if a reader has prevented that."""
+        """Checkpoint and truncate the WAL. Return False if a reader blocked it."""
         with sqlite_use, errors_named(self.path):
             self._db.execute(f"PRAGMA busy_timeout = {_READERS_MS}")
             try:
@@ -361,15 +354,15 @@ class LogFile:
     # ---- archiving --------------------------------------------------------------------------------------------------
 
     def drop(self, number: int, ends: Mapping[str, int], is_needed: Callable[[str, Row], bool]) -> None:
-        """Let each topic of a partition begin at its offset in `ends`. Earlier records that are needed are kept."""
+        """Advance each topic's start offset to `ends[topic]`, deleting earlier records unless `is_needed`."""
         self._records.drop(number, ends, is_needed)
 
     def delete_kept(self, topic: str, number: int, offsets: Iterable[int]) -> None:
-        """Delete records from before the beginning of a partition."""
+        """Delete records that `drop_before` retained."""
         self._db.executemany(f'DELETE FROM "{topic}-{number}" WHERE "offset" = ?', ((offset,) for offset in offsets))
 
     def shrink(self) -> bool:
-        """Give some free pages back to the file system, outside of a transaction. Returns whether more are left."""
+        """Release a batch of free pages, and return whether more remain. Must run outside a transaction."""
         with self.transaction():
             free = self._query_value("PRAGMA freelist_count")
             for _ in range(min(free, _FREE_AT_ONCE)):  # Python runs one step of this statement, and so frees one page
@@ -380,11 +373,10 @@ class LogFile:
         return bool(0 < left < free)
 
     def is_in_table(self, number: int, key: bytes) -> bool:
-        """Whether `epoch-table` has a row with this key."""
         return bool(self._query_rows(f'SELECT 1 FROM "epoch-table-{number}" WHERE "key" = ?', key))
 
     def closed_at_ms(self, number: int, place: int) -> int | None:
-        """The closing time of the row at this place in the order of closing, or None if fewer rows have one."""
+        """Return the close time at `index` in ascending order, or None if there are too few closed rows."""
         rows = f'SELECT closed_at_ms FROM "epoch-table-{number}" WHERE closed_at_ms IS NOT NULL'
         selected = self._query_rows(f"{rows} ORDER BY 1 LIMIT 1 OFFSET ?", place)
         if not selected:
@@ -392,7 +384,7 @@ class LogFile:
         return int(selected[0][0])
 
     def kept_decisions(self, number: int, start: int) -> list[Row]:
-        """The kept decisions about the calls in `epoch-table`, from the offset `start` on, all from the same moment."""
+        """Return the retained decisions from offset `start` on whose calls are still in `epoch-table`."""
         in_table = f'"key" IN (SELECT "key" FROM "epoch-table-{number}")'
         statement = f'SELECT * FROM "decisions-{number}" WHERE "offset" >= ? AND "offset" < ? AND {in_table} ORDER BY 1'
         with self._records.one_moment():
@@ -402,30 +394,31 @@ class LogFile:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the file, once it has all commits."""
+        """The file's size once the WAL is checkpointed."""
         return int(self._query_value("PRAGMA page_count") * self._query_value("PRAGMA page_size"))
 
     def begin(self, topic: str, number: int) -> int:
-        """The first offset that is not archived."""
+        """Return the first offset that is not archived."""
         return self._records.begin(topic, number)
 
     def end(self, topic: str, number: int) -> int:
-        """The offset after the newest record."""
+        """Return the offset after the newest record."""
         return self._records.end(topic, number)
 
     def rows(self, topic: str, number: int, start: int, end: int, *, whole: bool = False) -> Iterator[Row]:
-        """The records from offset `start` to before `end`, of any topic but `epoch-table`. Before the beginning there
-        are only kept ones. With `whole` it raises LogError there."""
+        """Yield the records in [start, end) of any topic but `epoch-table`.
+
+        An archived range yields only its retained records, or raises LogError with `fail_if_archived`.
+        """
         return self._named(self._records.rows(topic, number, start, end, whole=whole))
 
     def of_keys(
         self, topic: str, number: int, start: int, end: int, keys: Collection[bytes], *, whole: bool = True
     ) -> Iterator[Row]:
-        """The rows from offset `start` to before `end` that have one of these keys."""
         return self._named(self._records.rows(topic, number, start, end, keys=keys, whole=whole))
 
     def containing(self, topic: str, number: int, start: int, end: int, parts: Collection[bytes]) -> Iterator[Row]:
-        """The whole rows from offset `start` to before `end` that have one of these parts in their value."""
+        """Yield the records in [start, end) whose value contains one of the substrings."""
         return self._named(self._records.rows(topic, number, start, end, parts=parts, whole=True))
 
     def _named(self, rows: Iterator[Row]) -> Iterator[Row]:
@@ -433,23 +426,24 @@ class LogFile:
             yield from rows
 
     def table_rows(self, number: int, start: int = 0, most: int = -1) -> Iterator[Row]:
-        """The records of `epoch-table`, all from the same moment, because they can move. `most` limits their number."""
+        """Yield the `epoch-table` records from one snapshot, since updates move rows. A `limit` of -1 means all."""
         statement = f'SELECT * FROM "epoch-table-{number}" WHERE "offset" >= ? ORDER BY 1 LIMIT ?'
         return (self._whole(number, row) for row in self._stream_rows(statement, start, most))
 
     def unfinished_rows(self, number: int) -> Iterator[Row]:
-        """The rows of the table, without the closed calls that have no late effect. Two indexes find them."""
+        """Yield the `epoch-table` records, skipping closed calls unless they have a late effect."""
         rows = f'SELECT * FROM "epoch-table-{number}"'
+        # UNION ALL lets each condition use its own index.
         selected = self._stream_rows(f"{rows} WHERE closed_at_ms IS NULL UNION ALL {rows} WHERE is_late")
         return (self._whole(number, row) for row in selected)
 
     def in_table(self, number: int, condition: str, *values: object) -> list[tuple[bytes, bytes, int | None]]:
-        """(key, value, closed_at_ms) of the rows of `epoch-table` that meet an SQL condition."""
+        """Return (key, value, closed_at_ms) of the `epoch-table` rows that match an SQL condition."""
         selected = self._query_rows(f'SELECT * FROM "epoch-table-{number}" WHERE {condition}', *values)
         return [(row[2], self._whole(number, row)[3], row[4]) for row in selected]
 
     def _whole(self, number: int, row: tuple[Any, ...]) -> Row:
-        """The record in a row of `epoch-table`. If its loan is lost, the value is empty, and its reader reports it."""
+        """Resolve the row's back-reference. A broken one gives an empty value, which the decoder then reports."""
         offset, timestamp_ms, key, value, _, _, *more = row
         if more and more[0] is not None:
             with errors_named(self.path):
@@ -462,39 +456,37 @@ class LogFile:
         return offset, timestamp_ms, key, value
 
     def closed_before(self, number: int, before_ms: int) -> list[tuple[int, bytes]]:
-        """(closed_at_ms, key) of the calls that closed before `before_ms`, oldest first."""
+        """Return (closed_at_ms, key) of the calls that closed before `before_ms`, oldest first."""
         statement = f'SELECT closed_at_ms, "key" FROM "epoch-table-{number}" WHERE closed_at_ms < ? ORDER BY 1'
         return self._query_rows(statement, before_ms)
 
     def count_closed(self, number: int) -> int:
-        """The number of closed calls in `epoch-table`. The keys of ledgers begin with NUL."""
+        """Count the closed calls. Ledgers (append-only lists) share the table, under keys that start with NUL."""
         count = f'SELECT count(*) FROM "epoch-table-{number}" WHERE'
-        ledgers = self._query_value(
-            f"""{count} "key" < x'01' AND +closed_at_ms IS NOT NULL"""
-        )  # + chooses the index of keys
+        # The unary + disables the index on closed_at_ms, so SQLite uses the one on the key.
+        ledgers = self._query_value(f"""{count} "key" < x'01' AND +closed_at_ms IS NOT NULL""")
         return int(self._query_value(f"{count} closed_at_ms IS NOT NULL") - ledgers)
 
     def count_closed_between(self, number: int, start_ms: int, end_ms: int) -> int:
-        """The number of calls that closed in this range of stream time, and whose row was not written after it."""
+        """Count the calls that closed in [start_ms, end_ms) of stream time and were not updated after that."""
         closed = """closed_at_ms >= ?1 AND closed_at_ms < ?2 AND time_ms < ?2 AND +"key" >= x'01'"""
         return int(self._query_value(f'SELECT count(*) FROM "epoch-table-{number}" WHERE {closed}', start_ms, end_ms))
 
     def of_key(self, topic: str, number: int, key: bytes, end: int = ALL) -> Iterator[Row]:
-        """The records with a key before an offset, newest first."""
+        """Yield the records with this key before offset `end`, newest first."""
         return self._named(self._records.newest_first(topic, number, key, end))
 
     def find(self, topic: str, number: int, start: int, key: bytes, value: bytes) -> int | None:
-        """The offset of a record with this content, from `start` on."""
         rows = self._named(self._records.rows(topic, number, start, ALL, keys=[key]))
         return next((row[0] for row in rows if row[3] == value), None)
 
     def since(self, topic: str, number: int, timestamp_ms: int) -> int:
-        """The offset of the first record at this time or later; otherwise the end."""
+        """Return the first offset at or after this timestamp, or the end offset if there is none."""
         with errors_named(self.path):
             return self._records.since(topic, number, timestamp_ms)
 
     def damage(self) -> str:
-        """The damage that SQLite finds in the file, or an empty text."""
+        """Return the problems that SQLite's quick_check finds, or an empty string."""
         complaints = [str(row[0]) for row in self._query_rows("PRAGMA quick_check(3)")]
         if complaints == ["ok"]:
             return ""
@@ -503,7 +495,7 @@ class LogFile:
 
 @contextmanager
 def errors_named(path: Path) -> Iterator[None]:
-    """Turn the exceptions of SQLite and of the system into this program's errors."""
+    """Convert SQLite and OS exceptions to user-facing epochfence errors."""
     try:
         yield
     except OSError as error:
@@ -517,11 +509,10 @@ def errors_named(path: Path) -> Iterator[None]:
 
 
 class DiskError(ClusterError):
-    """The disk has failed or lost a file, and may have the transaction or not. Another processor must read it again."""
+    """The disk failed or lost a file, so a transaction's outcome is unknown. A new processor must reload the log."""
 
 
 def _operational(path: Path, error: sqlite3.OperationalError) -> EpochfenceError:
-    """The error for a user that SQLite's error stands for, such as a full disk or a missing permission."""
     name = getattr(error, "sqlite_errorname", "")
     if name.startswith("SQLITE_FULL"):
         return _full(path)
@@ -563,7 +554,6 @@ def _too_many_open(path: Path) -> ClusterError:
 
 
 def _may_open(path: Path) -> bool:
-    """Whether the permissions allow to open the file and those that SQLite has beside it."""
     beside = [path.with_name(f"{path.name}{end}") for end in ("-wal", "-shm")]
     return os.access(path, os.R_OK) and all(os.access(file, os.R_OK) for file in beside if file.exists())
 
@@ -586,7 +576,7 @@ def _open(path: Path, writable: bool) -> sqlite3.Connection:
 
 
 def _unchanging(path: Path) -> str:
-    """In a read-only folder SQLite must be told that no process writes to the file."""
+    """Return the URI parameter that SQLite needs in a read-only directory, unless the WAL still holds data."""
     log = path.with_name(f"{path.name}-wal")
     if log.exists() and log.stat().st_size:
         return ""
@@ -594,7 +584,7 @@ def _unchanging(path: Path) -> str:
 
 
 def _make_private(path: Path) -> None:
-    """Create a missing file, only for its owner, and write it to the disk."""
+    """Create the file durably with owner-only permissions, unless it exists."""
     try:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
     except FileExistsError:
@@ -603,7 +593,7 @@ def _make_private(path: Path) -> None:
 
 
 def _wait_until_saved(path: Path) -> None:
-    """If the lock was deleted with the write-ahead log, the last processor may still have the newest commits."""
+    """If `-lock` and `-wal` were deleted, wait for the previous processor to save its commits and close the file."""
     until_s = time.monotonic() + _BUSY_S
     while has_unsaved_user(path):
         if time.monotonic() > until_s:
@@ -612,5 +602,4 @@ def _wait_until_saved(path: Path) -> None:
 
 
 def _new_id() -> str:
-    """A new id in Kafka's form for topics."""
     return base64.urlsafe_b64encode(uuid.uuid4().bytes).rstrip(b"=").decode()

@@ -1,4 +1,4 @@
-"""Refuses places that would damage a log, such as a network file system, and tells a file from its copies."""
+"""Reject locations that would corrupt a SQLite log, such as NFS, and distinguish a log file from its copies."""
 
 import ctypes
 import os
@@ -11,8 +11,10 @@ from epochfence.errors import UsageError
 
 _NETWORK_KINDS = re.compile(r"nfs.*|cifs|smb.*|afs|ceph|lustre|gpfs|beegfs|fuse\.(sshfs|rclone|s3fs|glusterfs|ceph).*")
 _HOST_KINDS = re.compile(r"virtiofs|9p|fakeowner|vboxsf|prl_fs|(fuse\.)?(grpcfuse|osxfs|vmhgfs).*")
-"""Folders of the machine around a virtual one, as Docker Desktop mounts them. On both kinds SQLite's shared memory is
-not the same for everybody, and files were damaged within minutes."""
+"""Host directories shared into a VM, as by Docker Desktop.
+
+As on network file systems, SQLite's shared memory is not coherent there, which corrupts a log within minutes.
+"""
 _MOUNTS = Path("/proc/self/mountinfo")
 _AT_FDCWD = -100
 _STATX_BTIME = 0x800
@@ -21,12 +23,11 @@ _BTIME_AT = 80
 
 
 def unreachable(path: Path) -> UsageError:
-    """The error for a path below a closed folder."""
     return UsageError(f"{path} cannot be reached, because a folder above it is closed to this user: name another file")
 
 
 def refuse_unfit(path: Path) -> None:
-    """Raise UsageError if a log at `path` cannot be written safely. It names the reason and what to do."""
+    """Raise UsageError if a log at `path` cannot be written safely."""
     try:
         _refuse_unfit(path)
     except PermissionError:
@@ -34,7 +35,6 @@ def refuse_unfit(path: Path) -> None:
 
 
 def _refuse_unfit(path: Path) -> None:
-    """Raise UsageError if a log at this path could not be written, or would be damaged."""
     folder = path.parent
     if not folder.is_dir():
         raise UsageError(f"{path}: there is no folder {folder}")
@@ -67,9 +67,9 @@ def _refuse_unfit(path: Path) -> None:
 
 
 def file_system_of(folder: Path, mounts: Path = _MOUNTS) -> str:
-    """The type of a folder's file system, as `mount` names it; empty if unknown.
+    """Return the file system type as `mount` shows it, or an empty string if unknown.
 
-    Some sandboxes have their whole disk as 9p. There 9p does not mean a folder of another machine.
+    A 9p root counts as unknown: some sandboxes use 9p for their entire private disk.
     """
     try:
         device = folder.stat().st_dev
@@ -88,7 +88,7 @@ def file_system_of(folder: Path, mounts: Path = _MOUNTS) -> str:
 
 
 def is_mounted_alone(path: Path, mounts: Path = _MOUNTS) -> bool:
-    """Whether a container was given this one file and not its folder."""
+    """Return whether the file is bind-mounted without its directory, as into a container."""
     named = str(path).replace("\\", r"\134").replace(" ", r"\040").replace("\t", r"\011").replace("\n", r"\012")
     try:
         lines = mounts.read_text("utf-8", "surrogateescape").splitlines()
@@ -98,9 +98,10 @@ def is_mounted_alone(path: Path, mounts: Path = _MOUNTS) -> bool:
 
 
 def identity_of(path: Path) -> str:
-    """A text that a copy does not have. It lacks `st_dev`, because a reboot or a new mount can change that.
+    """Return a string that differs between a file and its copies.
 
-    The file is not opened, because closing it would release SQLite's locks on it.
+    Omits `st_dev`, which can change on a reboot or remount. Never opens the file, because closing it would release
+    SQLite's POSIX locks.
     """
     stands = path.stat()
     born = getattr(stands, "st_birthtime", None) or _born(path) or os.statvfs(path).f_fsid
@@ -108,7 +109,7 @@ def identity_of(path: Path) -> str:
 
 
 def _born(path: Path) -> str | None:
-    """When the file was made, on Linux. None if the file system does not know it."""
+    """Return the file's creation time from Linux's statx(2), or None if unavailable."""
     try:
         statx = ctypes.CDLL(None).statx
     except AttributeError:  # an old C library

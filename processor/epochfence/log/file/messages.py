@@ -1,8 +1,12 @@
-"""The messages between a client and the processor of a log in a file, on their socket.
+"""The socket protocol between clients and the processor of a SQLite log.
 
-A message has its length in four bytes, its kind in one byte, and its content. A client sends SAY for each event. The
-processor first sends WELCOME. Then it sends TAKEN or REFUSED for each event to its sender, and DECIDED for each
-decision to all clients, in the order of its partition. It sends nothing before it is on the disk.
+A frame is a 4-byte payload length, a 1-byte kind and the payload.
+
+- The processor opens each connection with WELCOME.
+- A client sends APPEND for each event, and receives ACK or NACK.
+- The processor broadcasts each DECISION to all clients, in partition order.
+
+Nothing is acknowledged or broadcast before it is durable.
 """
 
 import struct
@@ -12,11 +16,13 @@ from typing import NamedTuple
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, UsageError
 
 VERSION = 1
-"""The version of the messages, because a machine may have two versions of the program."""
+"""The protocol version. Client and processor may come from different releases."""
 
 PING = 254
-"""In place of an input: the processor answers TAKEN at once, behind all decisions that it has sent. Its WELCOME says
-whether it knows this."""
+"""The `topic_index` of a ping, which is acknowledged at once, after all decisions sent so far.
+
+WELCOME says whether the processor supports it.
+"""
 
 WELCOME, SAY, TAKEN, REFUSED, DECIDED = b"wstrd"
 LONGEST = 64 << 20
@@ -31,7 +37,7 @@ _KINDS: dict[int, type[EpochfenceError]] = {
 
 
 class EventToAppend(NamedTuple):
-    """An event for the log. Its sender knows it by `number`. `input` is the index in INPUT_TOPICS."""
+    """A request to append an event to INPUT_TOPICS[topic_index]."""
 
     number: int
     input: int
@@ -65,11 +71,11 @@ class DecisionRecord(NamedTuple):
 
 
 Message = EventToAppend | Taken | Refused | DecisionRecord | bytes
-"""bytes are the content of a WELCOME."""
+"""Plain bytes are the payload of a WELCOME."""
 
 
 def error_of(exit_code: int, text: str) -> EpochfenceError:
-    """The error that another process has raised."""
+    """Recreate an error that another process reported."""
     return _KINDS.get(exit_code, EpochfenceError)(text)
 
 
@@ -78,41 +84,36 @@ def _framed(kind: int, content: bytes) -> bytes:
 
 
 def welcome(content: bytes) -> bytes:
-    """The first message of the processor."""
     return _framed(WELCOME, content)
 
 
 def said(message: EventToAppend) -> bytes:
-    """The message for an event."""
     return _framed(SAY, _SAY.pack(message.number, message.input, len(message.key)) + message.key + message.value)
 
 
 def taken(message: Taken) -> bytes:
-    """The message for an accepted event."""
     return _framed(TAKEN, _TAKEN.pack(*message))
 
 
 def refused(message: Refused) -> bytes:
-    """The message for a refused event."""
     return _framed(
         REFUSED, _REFUSED.pack(message.number, message.error.exit_code) + str(message.error).encode("utf-8", "replace")
     )
 
 
 def decided(message: DecisionRecord) -> bytes:
-    """The message for a decision."""
     head = _DECIDED.pack(message.partition, message.offset, message.timestamp_ms, len(message.key))
     return _framed(DECIDED, head + message.key + message.value)
 
 
 class Messages:
-    """Joins received bytes to messages."""
+    """An incremental parser for the socket's byte stream."""
 
     def __init__(self) -> None:
         self._pieces = bytearray()
 
     def of(self, piece: bytes | memoryview) -> Iterator[Message]:
-        """The messages that are complete now. Raises ClusterError for bytes that this program never sends."""
+        """Add received bytes and yield each complete message. Raises ClusterError for a malformed frame."""
         self._pieces += piece
         held = self._pieces
         at = 0

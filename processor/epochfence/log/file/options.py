@@ -1,27 +1,26 @@
-"""The settings that a client passes to the processor that it starts. A processor on Kafka reads them itself."""
+"""The settings that a client passes on the command line when it starts the processor of a SQLite log."""
 
 import json
 from typing import TYPE_CHECKING, NamedTuple
 
 from epochfence.protocol.admission import UNTIL_ARCHIVED_MS, Parameters
 
-if TYPE_CHECKING:  # a processor gets them as text, because the import of the settings would take a quarter of its start
+# Importing Settings would take a quarter of the processor's startup time.
+if TYPE_CHECKING:
     from epochfence.settings import Settings
 
 
 class ProcessorOptions(NamedTuple):
-    """The settings of the processor of a log in a file."""
-
     prefix: str
     parameters: Parameters
     watchdog_grace_ms: int | None
-    """None without a watchdog."""
+    """None disables the watchdog, which times out overdue calls."""
     metrics_address: str = ""
-    """Empty unless the settings name one: the default address is for processors on Kafka."""
+    """Empty unless set explicitly: the default address is reserved for Kafka processors."""
 
     @classmethod
     def of(cls, settings: "Settings") -> "ProcessorOptions":
-        """The options from a program's settings. A file has its table on the disk, so its default memory is long."""
+        """Build the options. Closed calls live on disk here, so by default they are retained until archived."""
         retention_ms = settings.retention_ms if "retention_ms" in settings.model_fields_set else UNTIL_ARCHIVED_MS
         parameters = Parameters(retention_ms, settings.max_body_bytes, settings.rules_version)
         address = ""
@@ -32,11 +31,9 @@ class ProcessorOptions(NamedTuple):
         )
 
     def to_text(self) -> str:
-        """The options as an argument of a process."""
         return json.dumps(self)
 
     @classmethod
     def of_text(cls, text: str) -> "ProcessorOptions":
-        """The options from the text of `to_text`."""
         prefix, parameters, grace_ms, *more = json.loads(text)
         return cls(prefix, Parameters(*parameters), grace_ms, *more)

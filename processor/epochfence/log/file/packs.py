@@ -1,8 +1,10 @@
-"""Packs: the older records of a log in a file, many in one compressed row.
+"""Encode and decode *packs*: batches of older log records, compressed into one SQLite row.
 
-A row for each record leaves pages half empty, and a decision repeats the body of its event. So the processor moves
-older records into packs, and a repeated body becomes a *loan*: the place of the same bytes in the event. Packing does
-not decode a record, and unpacking gives the same bytes again.
+One row per record leaves pages half empty, and a decision often repeats the arguments or result of its event. So the
+processor moves older records into packs, and replaces the repeated bytes with a back-reference to the event. Records
+are treated as opaque bytes and round-trip exactly.
+
+A pack is a zlib-compressed sequence of `header | optional back-reference | key | value`.
 """
 
 import struct
@@ -15,47 +17,46 @@ Row = tuple[int, int, bytes, bytes]
 """offset, timestamp_ms, key, value."""
 
 _HEAD = struct.Struct("<qqii?")
-"""Before each record: the steps of offset and time, the lengths of key and value (-1 for null), and whether a loan
-follows."""
+"""Offset delta, timestamp delta, key length, value length (-1 for null), and whether a back-reference follows."""
 _LOAN = struct.Struct("<BqIII")
 _LEVEL = 1
-"""The processor packs between two transactions. Level 6 takes twice as long."""
+"""Packing delays the next transaction, and level 6 takes twice as long."""
 _LENDS_FROM_BYTES = 256
-"""A shorter event has no body that is worth a loan."""
 _PROBE_BYTES = 32
 _MOST_TRIES = 32
 
 
 class Loan(NamedTuple):
-    """Bytes that were cut out of a value at `at`, because an event of the same partition has them from `start` on."""
+    """Stands for `event[start : start + length]`, which was removed from a value at `insert_at`.
+
+    The event is the record at `offset` of INPUT_TOPICS[topic_index], in the same partition.
+    """
 
     input: int
-    """The index in INPUT_TOPICS."""
     offset: int
     start: int
     length: int
     at: int
 
     def to_bytes(self) -> bytes:
-        """The stored form."""
         return _LOAN.pack(*self)
 
     @classmethod
     def of_bytes(cls, data: bytes, at: int = 0) -> "Loan":
-        """Read the stored form. Raises struct.error."""
         return cls(*_LOAN.unpack_from(data, at))
 
     def cut(self, value: bytes) -> bytes:
-        """The value without the bytes."""
         return value[: self.at] + value[self.at + self.length :]
 
     def restored(self, rest: bytes, event: bytes) -> bytes:
-        """The whole value."""
         return rest[: self.at] + event[self.start : self.start + self.length] + rest[self.at :]
 
 
 def loans_of(decisions: Sequence[Row], inputs: Sequence[Sequence[Row]]) -> dict[int, Loan]:
-    """Find the bodies of these events in the decisions with the same key. Returns the loans by decision's offset."""
+    """Find the bytes that decisions repeat from events with the same key. Return back-references by decision offset.
+
+    The middle of a large event is probably payload. Search for a probe from there, then extend the match both ways.
+    """
     by_key: dict[bytes, dict[int, bytes]] = {}
     for offset, _, key, value in decisions:
         if value and len(value) >= _LENDS_FROM_BYTES:
@@ -75,21 +76,21 @@ def loans_of(decisions: Sequence[Row], inputs: Sequence[Sequence[Row]]) -> dict[
                     continue
                 before = _equal_bytes(event[:middle][::-1], value[:probe_at][::-1])
                 length = before + _equal_bytes(event[middle:], value[probe_at:])
-                if 4 * length >= len(event):  # a shorter part is no body, and another event may have more to lend
+                # A match under a quarter of the event is not its payload, and another event may match better.
+                if 4 * length >= len(event):
                     loans[borrower] = Loan(input, offset, middle - before, length, probe_at - before)
                     del waiting[borrower]
     return loans
 
 
 def _equal_bytes(one: bytes, other: bytes) -> int:
-    """The length of the common beginning."""
     length = min(len(one), len(other))
+    # The highest set bit of the XOR lies in the first differing byte.
     differing = int.from_bytes(one[:length], "big") ^ int.from_bytes(other[:length], "big")
     return length - (differing.bit_length() + 7) // 8
 
 
 def packed(rows: Iterable[Row], loans: dict[int, Loan]) -> bytes:
-    """The data of a pack."""
     parts: list[bytes] = []
     last_offset = last_ms = 0
     for offset, timestamp_ms, key, whole in rows:
@@ -109,16 +110,15 @@ def _length(data: bytes | None) -> int:
 
 
 def inflated(data: bytes) -> bytes:
-    """The data of a pack without compression. Raises zlib.error if it is damaged."""
     return zlib.decompress(data)
 
 
 def unpacked(
     plain: bytes, event_of: Callable[[Loan], bytes], keys: Container[bytes] | None = None, only: int | None = None
 ) -> Iterator[Row]:
-    """The records in the result of `inflated`, those with one of `keys`, or the one with the offset `only`.
+    """Yield the records of a decompressed pack, optionally only those with one of `keys` or at `only_offset`.
 
-    `event_of` gives the value of the event that a loan names.
+    `read_event` returns the value of the event that a back-reference points to.
     """
     at = offset = timestamp_ms = 0
     while at < len(plain):
@@ -145,15 +145,13 @@ def unpacked(
 
 
 def marks_of(keys: Iterable[bytes | None]) -> set[int]:
-    """The checksums of keys. A pack stores the checksums of its keys, so that a search can skip it."""
+    """Return the keys' CRC-32 values. They are stored next to a pack, so that a search by key can skip it."""
     return {zlib.crc32(key or b"") for key in keys}
 
 
 def marks_to_bytes(marks: set[int]) -> bytes:
-    """The stored form of `marks_of`."""
     return struct.pack(f"<{len(marks)}I", *sorted(marks))
 
 
 def has_any(stored: bytes, marks: set[int]) -> bool:
-    """Whether a pack with these stored marks may have one of the keys."""
     return not marks.isdisjoint(struct.unpack_from(f"<{len(stored) // 4}I", stored))

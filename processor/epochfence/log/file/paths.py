@@ -1,7 +1,7 @@
-"""The paths of a log in a file and of its socket.
+"""Addresses and paths of a SQLite log and its processor's Unix socket.
 
-While it is in use, four files stand beside `agent.epochfence`: SQLite's `-wal` and `-shm`, the processor's `-lock`, and
-its socket.
+While `agent.epochfence` is in use, it has four sibling files: SQLite's `-wal` and `-shm`, and the processor's `-lock`
+and `-socket`.
 """
 
 import os
@@ -19,25 +19,22 @@ from epochfence.text.input import at_home
 SCHEME = "file:"
 _DESCRIPTORS = Path("/proc/self/fd")
 _SOCKET_PATH_BYTES = 100
-"""A socket's path has 104 bytes on macOS and 108 on Linux."""
+"""Unix socket paths are limited to 104 bytes on macOS and 108 on Linux."""
 _NAME_BYTES = 24
 
 
 def is_file(address: str) -> bool:
-    """Whether an address names a log in a file. Otherwise it is the host:port of a cluster."""
     return address.startswith(SCHEME)
 
 
 def address_of(path: Path) -> str:
-    """The address of the log at `path`, for `path_of`."""
     return f"{SCHEME}{path}"
 
 
 def path_of(address: str) -> Path:
-    """The absolute path of the file in an address such as `file:agent.epochfence`.
+    """Convert an address such as `file:agent.epochfence` to an absolute path. Raises UsageError if it is unusable.
 
-    Symbolic links are followed, because two names of one file must give the same lock. Raises UsageError if the file
-    cannot hold a log.
+    Symlinks are resolved, so that all names of a file share one lock.
     """
     named = ""
     if is_file(address):
@@ -58,13 +55,12 @@ def path_of(address: str) -> Path:
 
 
 def data_folder() -> Path:
-    """The folder for the user's data: `epochfence` under the XDG data home."""
     data_home = os.environ.get("XDG_DATA_HOME") or "~/.local/share"
     return at_home(Path(data_home)) / "epochfence"
 
 
 def default_path() -> Path:
-    """The file that clients use if no log is named and no local broker runs."""
+    """Return the file to use when no log is configured and no local broker is running."""
     return data_folder() / "agent.epochfence"
 
 
@@ -78,11 +74,8 @@ def is_same_file(path: Path, opened: int) -> bool:
     return (there.st_dev, there.st_ino) == (here.st_dev, here.st_ino)
 
 
-# ---- the socket of the processor ------------------------------------------------------------------------------------
-
-
 def socket_path(path: Path) -> Path:
-    """The socket of the processor for the log at `path`. If the log has a long name, the socket gets a short one."""
+    """Return the socket path for the log at `path`. A long file name is replaced by its hash."""
     name = os.fsencode(path.name)
     if len(name) <= _NAME_BYTES:
         return path.with_name(f"{path.name}-socket")
@@ -90,7 +83,10 @@ def socket_path(path: Path) -> Path:
 
 
 def reach(path: Path, use: Callable[[str], None]) -> None:
-    """Call `use` with a short path to the socket, because the length of a socket's path is limited."""
+    """Call `operation` (bind or connect) with the socket path for the log at `path`.
+
+    A path over the length limit is shortened through /proc/self/fd or a temporary symlink.
+    """
     full = socket_path(path)
     if len(os.fsencode(full)) <= _SOCKET_PATH_BYTES:
         use(str(full))
@@ -110,5 +106,4 @@ def reach(path: Path, use: Callable[[str], None]) -> None:
 
 
 def open_socket() -> socket.socket:
-    """A socket of the same type as the processor's."""
     return socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -1,4 +1,4 @@
-"""The lock of the process that decides. The system releases it when the process ends in any way."""
+"""The file lock that allows only one processor per SQLite log. The OS releases it when its holder exits."""
 
 import os
 import weakref
@@ -13,11 +13,10 @@ _ours: "weakref.WeakSet[ProcessorLock]" = weakref.WeakSet()
 
 
 class ProcessorLock:
-    """The lock of the log at `path`, held by this process. `take` gets one.
+    """A held lock on the log at `path`.
 
-    A lock belongs to the open file, and a child process inherits that. So the process that starts a processor takes the
-    lock and passes it on with the descriptor. Two processors can never start. Other forked children release it at once,
-    because they would keep the lock after their parent's death.
+    A client acquires the lock before it spawns the processor, which inherits the descriptor, so two can never start at
+    once. Any other forked child closes its copy immediately, or it would hold the lock after its parent died.
     """
 
     def __init__(self, path: Path, descriptor: int) -> None:
@@ -27,7 +26,7 @@ class ProcessorLock:
 
     @classmethod
     def take(cls, path: Path) -> "ProcessorLock | None":
-        """The lock, or None if another process has it. Raises OSError if its file cannot be created."""
+        """Return the lock, or None if another process holds it. Raises OSError if the file cannot be created."""
         while True:
             descriptor = os.open(_lock_path(path), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
@@ -43,7 +42,7 @@ class ProcessorLock:
             os.close(descriptor)  # its last owner has just deleted the file
 
     def hand_over(self) -> None:
-        """Close the descriptor. Another process has it too and keeps the lock."""
+        """Close this process's descriptor. Any other process that shares it keeps the lock."""
         descriptor = self.descriptor
         self.descriptor = -1
         if descriptor >= 0:
@@ -53,7 +52,8 @@ class ProcessorLock:
         """Release the lock and delete its file."""
         if self.descriptor >= 0:
             if is_same_file(self._path, self.descriptor):
-                self._path.unlink(missing_ok=True)  # deleted before the release, so that others notice it
+                # Unlink while still locked, so that whoever locks this inode next sees that it is stale.
+                self._path.unlink(missing_ok=True)
             self.hand_over()
 
 

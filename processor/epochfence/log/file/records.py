@@ -1,12 +1,13 @@
-"""The records of the input topics and of `decisions` in a SQLite file: where they are, and how they move into packs.
+"""Read, compress and archive the event and decision records of a SQLite log.
 
-The newest records of a partition are *loose*: rows of a table with Kafka's name for its folder, such as `tool-calls-0`.
-Older ones are in packs (packs.py), in `tool-calls-0-packs`. One *round* of packing takes whole transactions with their
-events, and makes one pack for each topic. A loan of a decision names an event of the same round.
+As in Git, a record is either *loose* or *packed*. New records are loose: one row each in a table such as
+`tool-calls-0`. Older ones are compressed into packs (packs.py), the rows of `tool-calls-0-packs`. File format 1 has no
+packs. A `Row` is (offset, timestamp_ms, key, value).
 
-An archive moves the beginning of a partition. Loose records before it are *kept*, because the table needs them.
+Packing works in *batches*. A batch covers complete transactions and their events, with one pack per topic. Packed
+decisions store back-references to event bytes in the same batch.
 
-A file of format 1 has only loose records.
+Archiving advances a partition's start offset. Earlier records that are still needed remain as loose rows.
 """
 
 import sqlite3
@@ -31,25 +32,23 @@ PACKED_TOPICS = (*INPUT_TOPICS, "decisions")
 PACKS_FORMAT = 2
 """The first format with packs."""
 PACK_BYTES = 128 << 10
-"""A round of packing takes at least this many bytes of decisions."""
+"""The minimum total size of the decisions in a batch."""
 ALL = 1 << 62
-"""Higher than every offset."""
 _MOST_RECORDS = 5_000
 _MOST_BYTES = 4 << 20
-"""The most that is read at once, because the write-ahead log grows while a reader has the file open."""
+"""Keeps read transactions short, because the WAL grows while one is open."""
 _PACKS_HELD = 6
 _GLANCES = 3
-"""This number of single records is read from a pack before all of it is unpacked and held."""
 _PACKS_SKIPPED = 32
-"""A search passes this many packs in one transaction. One for each pack takes longer than the search itself."""
+"""Packs that a search checks per transaction. One transaction per pack would cost more than the search itself."""
 _OFFSET = itemgetter(0)
 
 InputEnds = Callable[[bytes], Sequence[int] | None]
-"""Gives the next offset of each input from a decision with a checkpoint, and None for any other value."""
+"""Returns each input topic's next offset if an encoded decision has a checkpoint (ends a transaction), else None."""
 
 
 class _Pack(NamedTuple):
-    """A pack has the offsets from `start` to before `end`."""
+    """The index entry of the pack that holds offsets [start, end)."""
 
     start: int
     end: int
@@ -57,22 +56,22 @@ class _Pack(NamedTuple):
 
 
 class Records:
-    """The records behind the connection `db`. Methods that write need an open transaction.
+    """Uniform access to loose and packed records. Writes need an open transaction.
 
-    Raises the errors of sqlite3, also for a damaged pack.
+    Raises sqlite3 errors, including DatabaseError for a corrupt pack.
     """
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
         self._has_packs = False
         self._held: BoundedDict[tuple[str, int, _Pack], list[Row]] = BoundedDict(_PACKS_HELD)
-        """The packs that were read last. A pack never changes."""
+        """An LRU cache of decoded packs, which are immutable."""
         self._glanced: deque[tuple[str, int, int]] = deque(maxlen=_GLANCES * _PACKS_HELD)
-        """The packs from which single records were read last."""
+        """(topic, partition, pack end) of recent single-record reads, to detect packs worth caching."""
 
     @contextmanager
     def one_moment(self) -> Iterator[None]:
-        """Read the file as it is now, because the processor may move a record between two statements."""
+        """Read from one snapshot, since the processor may pack a record between two statements."""
         with sqlite_use:
             is_ours = not self._db.in_transaction
             if is_ours:
@@ -87,7 +86,7 @@ class Records:
 
     @property
     def has_packs(self) -> bool:
-        """Whether the file has format 2 or later. A file never returns to format 1, so only that is asked again."""
+        """Whether the file has format 2 or later. Only True is cached, as another process may upgrade the file."""
         if not self._has_packs:
             with self.one_moment():
                 pass
@@ -99,13 +98,13 @@ class Records:
     # ---- reading ----------------------------------------------------------------------------------------------------
 
     def end(self, topic: str, number: int) -> int:
-        """The offset after the newest record."""
+        """Return the offset after the newest record."""
         with self.one_moment():
             loose = self._db.execute(f'SELECT ifnull(max("offset") + 1, 0) FROM "{topic}-{number}"').fetchone()[0]
             return max(int(loose), self._packed_to(topic, number))
 
     def begin(self, topic: str, number: int) -> int:
-        """The first offset that is not archived."""
+        """Return the first offset that is not archived."""
         with self.one_moment():
             noted = self._db.execute("SELECT value FROM about WHERE name = ?", (_begin_note(topic, number),)).fetchall()
             if not noted:
@@ -131,8 +130,10 @@ class Records:
         *,
         whole: bool = False,
     ) -> Iterator[Row]:
-        """The records from offset `start` to before `end`, or only those with one of `keys`, or with one of `parts` in
-        their value. With `whole` it raises LogError if a part of the range is archived."""
+        """Yield the records in [start, end), optionally filtered by `keys` or by `substrings` of the value.
+
+        With `fail_if_archived`, raise LogError if any part of the range is archived.
+        """
         wanted = _SearchCondition(keys, parts)
         while start < end:
             with self.one_moment():
@@ -153,7 +154,7 @@ class Records:
                 yield from filter(wanted.takes, in_range)
 
     def newest_first(self, topic: str, number: int, key: bytes, end: int) -> Iterator[Row]:
-        """The records with a key before an offset, newest first."""
+        """Yield the records with this key before offset `end`, newest first."""
         end = min(end, self.end(topic, number))
         step = 1_000
         while end > 0:
@@ -163,13 +164,12 @@ class Records:
             step = 2 * step
 
     def value_at(self, topic: str, number: int, offset: int) -> bytes | None:
-        """The value of one record, or None. The processor asks this for each call, whose record is usually loose."""
+        """Return one record's value, or None. Tries the loose table first, the usual case on this hot path."""
         with sqlite_use:
             loose = self._db.execute(f'SELECT * FROM "{topic}-{number}" WHERE "offset" = ?', (offset,)).fetchall()
         return next((row[3] for row in loose or self.rows(topic, number, offset, offset + 1)), None)
 
     def event_of(self, number: int, loan: Loan) -> bytes:
-        """The value of the event that a loan names."""
         topic = INPUT_TOPICS[loan.input]
         value = self.value_at(topic, number, loan.offset)
         if value is None or len(value) < loan.start + loan.length:
@@ -177,7 +177,7 @@ class Records:
         return value
 
     def since(self, topic: str, number: int, timestamp_ms: int) -> int:
-        """The offset of the first record at this time or later; otherwise the end."""
+        """Return the first offset at or after this timestamp, or the end offset if there is none."""
         with self.one_moment():
             column = "time_ms" if self._has_packs and topic != "schemas" else "timestamp_ms"
             loose = f'SELECT "offset" FROM "{topic}-{number}" WHERE "offset" >= ? AND {column} >= ? ORDER BY 1 LIMIT 1'
@@ -193,7 +193,7 @@ class Records:
     def _loose(
         self, topic: str, number: int, start: int, end: int, wanted: "_SearchCondition"
     ) -> tuple[list[Row], int]:
-        """Some loose records, and the offset to go on with."""
+        """Return a bounded number of loose records, and the offset to continue from."""
         statement = f'SELECT * FROM "{topic}-{number}" WHERE "offset" >= ? AND "offset" < ? {wanted.sql} ORDER BY 1'
         rows = []
         size = 0
@@ -208,7 +208,7 @@ class Records:
         return rows, end
 
     def _pack_after(self, topic: str, number: int, offset: int) -> _Pack | None:
-        """The pack with this offset, or else the next one."""
+        """Return the pack that contains this offset, or else the next one."""
         if not self._is_packed(topic):
             return None
         statement = f'SELECT start, "end", marks FROM "{topic}-{number}-packs" WHERE "end" > ? ORDER BY 2 LIMIT 1'
@@ -217,7 +217,7 @@ class Records:
     def _skip_from(
         self, topic: str, number: int, pack: _Pack, end: int, wanted: "_SearchCondition"
     ) -> tuple[_Pack, bool]:
-        """The first pack from this one on that may have a wanted record, or else the last one that was looked at."""
+        """Scan forward from `pack`. Return (first pack that may match, True) or (last pack checked, False)."""
         if self._may_have(topic, number, pack, wanted):
             return pack, True
         statement = f'SELECT start, "end", marks FROM "{topic}-{number}-packs" WHERE "end" > ? ORDER BY 2 LIMIT ?'
@@ -232,7 +232,8 @@ class Records:
     def _may_have(self, topic: str, number: int, pack: _Pack, wanted: "_SearchCondition") -> bool:
         if wanted.marks is not None:
             return packs.has_any(pack.marks, wanted.marks)
-        if wanted.parts is None or topic == "decisions":  # a part of a decision may be in its loan
+        # A decision's matching bytes may have been replaced by a back-reference.
+        if wanted.parts is None or topic == "decisions":
             return True
         plain = self._plain(topic, number, pack)
         return any(part in plain for part in wanted.parts)
@@ -247,7 +248,7 @@ class Records:
     def _in_pack(
         self, topic: str, number: int, pack: _Pack, keys: set[bytes] | None = None, only: int | None = None
     ) -> list[Row]:
-        """The records of a pack. It may leave out those with other `keys`, or with another offset than `only`."""
+        """Return a pack's records. `keys` and `only_offset` are hints to decode less; callers must still filter."""
         rows = self._held.pop((topic, number, pack), None)
         if rows is None:
             if only is not None:
@@ -267,7 +268,7 @@ class Records:
         return rows
 
     def _lender(self, number: int) -> Callable[[Loan], bytes]:
-        """A function that gives the event of a loan. It is made for the many loans of one round."""
+        """Return a back-reference resolver for one batch, which decodes each event pack only once."""
         values: dict[int, dict[int, bytes]] = {}
 
         def event_of(loan: Loan) -> bytes:
@@ -283,7 +284,7 @@ class Records:
     # ---- packing ----------------------------------------------------------------------------------------------------
 
     def create_packs(self, number: int) -> None:
-        """Create a partition's tables for packs. `round` is the end of the round's decisions."""
+        """Create the tables. `round` is the batch id (its decisions' end offset), and `marks` holds the key hashes."""
         for topic in PACKED_TOPICS:
             self._db.execute(
                 f'CREATE TABLE "{topic}-{number}-packs" ("end" INTEGER PRIMARY KEY, start INTEGER NOT NULL, '
@@ -291,7 +292,7 @@ class Records:
             )
 
     def pack(self, number: int, input_ends: InputEnds) -> bool:
-        """Pack the oldest loose records of a partition, if they are enough for a round. Returns whether they were."""
+        """Pack one batch of the oldest loose records. Return False if there are too few."""
         with self.one_moment():
             if not self._has_packs:
                 return False
@@ -335,13 +336,14 @@ class Records:
     # ---- archiving --------------------------------------------------------------------------------------------------
 
     def drop(self, number: int, ends: Mapping[str, int], is_needed: Callable[[str, Row], bool]) -> None:
-        """Let each topic of a partition begin at its offset in `ends`. Earlier records that are needed are kept."""
+        """Advance each topic's start offset to `ends[topic]`, deleting earlier records unless `is_needed`."""
         execute = self._db.execute
         last_round = 0
         for topic, end in ends.items():
             statement = f'SELECT round FROM "{topic}-{number}-packs" WHERE start < ? ORDER BY "end" DESC LIMIT 1'
             last_round = max([last_round, *(round for (round,) in execute(statement, (end,)))])
-        # Whole rounds are unpacked, so that no loan loses its event. The decisions are read before their events move.
+        # Unpack every affected batch completely and repack the remainder, so that no back-reference dangles. Decisions
+        # go first, while the events that they refer to still exist.
         rest: dict[str, list[Row]] = {}
         for topic in reversed(PACKED_TOPICS):
             table = f'"{topic}-{number}-packs"'
@@ -357,16 +359,16 @@ class Records:
         self._write_round(number, last_round, rest["decisions"], [rest[topic] for topic in INPUT_TOPICS])
 
     def roll_back(self) -> None:
-        """Call this after an abort, which may have undone a pack or the change of the format."""
+        """Call after a rollback, which may have reverted a pack or a format upgrade."""
         self._held.clear()
         self._has_packs = False
 
 
 class _SearchCondition:
-    """The condition of a search, for SQL and for packs."""
+    """A key or substring filter, in forms for both SQL and packs."""
 
     _MOST_IN_SQL = 30_000
-    """SQLite takes 32,766 values in one statement."""
+    """SQLite allows 32,766 parameters per statement."""
 
     def __init__(self, keys: Collection[bytes] | None, parts: Collection[bytes] | None) -> None:
         self.keys = None if keys is None else set(keys)
@@ -382,14 +384,12 @@ class _SearchCondition:
             self.values = list(parts)
 
     def takes(self, row: Row) -> bool:
-        """Whether a record meets the condition."""
         if self.keys is not None:
             return row[2] in self.keys
         return any(part in (row[3] or b"") for part in self.parts or ())
 
 
 def archived_meanwhile(topic: str, number: int, offset: int) -> LogError:
-    """The error of a reader whose next record has left the log."""
     return LogError(f"{topic}[{number}]@{offset} is archived, and this program has not read it yet: start it again")
 
 

@@ -1,7 +1,7 @@
-"""Lets a program fork while its other threads use SQLite.
+"""Make fork() safe while other threads use SQLite.
 
-SQLite has locks for the whole process. If a thread holds one of them at a fork, the child gets it locked, and hangs at
-its next use of SQLite. So each use is in a block `with sqlite_use:`. A fork waits for the blocks of other threads.
+SQLite has process-wide mutexes. If a thread holds one during a fork, the child inherits it locked and hangs on its next
+SQLite call. So SQLite is used inside `with sqlite_fork_guard:`, and a fork waits for other threads to leave.
 """
 
 import os
@@ -9,27 +9,27 @@ import threading
 from collections.abc import Callable
 
 _MOST_S = 1.0
-"""A fork waits no longer. A thread that stays longer waits for another process's transaction, without those locks."""
+"""A thread that takes longer is waiting for another process's transaction, and holds none of those mutexes."""
 
 
 class _SqliteUse:
-    """A context manager for any number of threads, which wait only for a fork. A thread may enter it again inside."""
+    """A reentrant shared lock: any number of threads may hold it, and only a fork excludes them."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition(threading.Lock())
         self._inside: dict[int, int] = {}
-        """How often each thread has entered it."""
         self._forks: set[int] = set()
-        """The threads that are forking. A fork that began before this import calls only the handlers for its end."""
+        """A set rather than a counter: a fork already under way at import time runs only the after-fork hooks."""
         self.before_fork: list[Callable[[], None]] = []
-        """A fork calls these after it has waited for the other threads. They use SQLite without a block."""
+        """Callbacks run after waiting for the other threads. They must not enter the guard."""
         os.register_at_fork(
             before=self._before_fork, after_in_parent=self._after_in_parent, after_in_child=self._after_in_child
         )
 
     def __enter__(self) -> None:
         thread = threading.get_ident()
-        if thread in self._inside:  # each statement of a transaction comes here, and only this thread changes its count
+        # Re-entry is the hot path. It needs no lock, since each thread changes only its own depth.
+        if thread in self._inside:
             self._inside[thread] += 1
             return
         with self._changed:

@@ -1,11 +1,11 @@
-"""Notices that a file beside an open SQLite database was deleted, and saves the commits in it.
+"""Detect that an open SQLite database's `-wal` or `-shm` file was deleted, and rescue its commits.
 
-The newest commits are in `-wal`, and `-shm` is its index. A user or a script may delete them. SQLite does so too:
+`-wal` holds the newest commits, and `-shm` is its index. A user or script may delete them, and so may SQLite itself:
 
-1. A program copies its own database. POSIX releases all of a process's locks on a file when any descriptor closes.
-2. Another program reads the database and finds no lock. It takes itself for the last user and deletes both files.
+1. A program copies its own database. Closing any descriptor releases all of the process's POSIX locks on the file.
+2. Another program reads the database, sees no lock, assumes that it is the last user, and deletes both files.
 
-The first program then commits into a file without a name, and a crash loses those commits.
+The first program then commits to an unlinked file, and a crash would lose those commits.
 """
 
 import ctypes
@@ -15,30 +15,29 @@ import sqlite3
 from pathlib import Path
 
 _SHARED_LOCK = 510, 0x40000002
-"""The length and the start of the bytes that each user of a database locks (SQLite's os.h: SHARED_FIRST)."""
+"""(length, start) of the byte range that every SQLite connection locks (SHARED_FIRST in SQLite's os.h)."""
 
 Inode = tuple[int, int]
-"""The device and the number of a file."""
+"""(st_dev, st_ino)."""
 
 abandoned: set[Inode] = set()
-"""Databases that this process must not open again. A new connection would share the `-shm` and the locks of the old."""
+"""Databases that this process must not reopen: a new connection would share the leaked one's `-shm` and locks."""
 
 
 def inode_of(path: str) -> Inode | None:
-    """The file that has this name now, or None."""
     status = _status(path)
     return None if status is None else (status.st_dev, status.st_ino)
 
 
 def abandon(holder: object, database: Inode | None) -> None:
-    """Keep a connection, or an object that has one, open for ever."""
+    """Deliberately leak a connection, or its owner, so that it is never closed."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(holder))  # otherwise Python closes it at its exit
     if database is not None:
         abandoned.add(database)
 
 
 class SideFiles:
-    """The files of a connection that has had its first transaction. `endings` names more of them."""
+    """Watches `-wal`, `-shm` and any `extra_suffixes`. Create it after the connection's first transaction."""
 
     def __init__(self, connection: sqlite3.Connection, path: Path | str, *endings: str) -> None:
         self._connection = connection
@@ -48,7 +47,7 @@ class SideFiles:
         self._inodes = {name: status.st_ino for name in names if (status := _status(name)) is not None}
 
     def deleted(self) -> str | None:
-        """The name of a file that was deleted or replaced, or None."""
+        """Return the name of a watched file that was deleted or replaced, or None."""
         for name, inode in self._inodes.items():
             status = _status(name)
             if status is None or status.st_ino != inode:
@@ -56,7 +55,7 @@ class SideFiles:
         return None
 
     def save(self) -> None:
-        """Copy the commits into the database, outside of a transaction. Close afterwards. Raises sqlite3.Error."""
+        """Copy the WAL into the database. Call outside a transaction, and close afterwards. Raises sqlite3.Error."""
         if not self._is_outdated() and self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]:
             raise sqlite3.OperationalError("another program keeps the deleted write-ahead log busy")
 
@@ -67,14 +66,14 @@ class SideFiles:
             self._inodes = {}
 
     def abandon_if_outdated(self) -> bool:
-        """Keep an outdated connection open for ever. Closing it would write old pages and delete the new `-wal`."""
+        """Leak an outdated connection, because closing it would write stale pages and delete the new `-wal`."""
         if not self._is_outdated():
             return False
         abandon(self._connection, self._database)
         return True
 
     def _is_outdated(self) -> bool:
-        """Whether another process may have commits in a `-wal` or `-shm` that this connection does not have."""
+        """Return whether another process has recreated `-wal` or `-shm`, and may have committed there."""
         wal = f"{self._path}-wal"
         shm = f"{self._path}-shm"
         status = _status(wal)
@@ -85,9 +84,9 @@ class SideFiles:
 
 
 def has_unsaved_user(path: Path, *endings: str) -> bool:
-    """Whether another process uses the database with a deleted `-wal`. `endings` names more files.
+    """Return whether another process has the database open although `-wal` or an extra file is missing.
 
-    Ask before this process opens the database, because the question releases its locks. Raises OSError.
+    Call this before opening the database: the check releases this process's locks on it. Raises OSError.
     """
     if all(_status(f"{path}{ending}") is not None for ending in ("-wal", *endings)):
         return False
@@ -101,6 +100,6 @@ def has_unsaved_user(path: Path, *endings: str) -> bool:
 
 def _status(name: str) -> os.stat_result | None:
     try:
-        return os.stat(name)  # noqa: PTH116 - each transaction asks, and a Path takes longer than the question
+        return os.stat(name)  # noqa: PTH116 - runs per transaction, and building a Path costs more than the stat
     except OSError:
         return None

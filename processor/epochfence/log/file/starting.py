@@ -1,7 +1,7 @@
-"""Starts the processor of a log in a file as a process of its own.
+"""Connect to the processor of a SQLite log, spawning it as a daemon if necessary.
 
-In the same process, computations of the program would delay all calls, and the end of the program would end the
-processor.
+It runs in its own process, so that a client's CPU work cannot delay calls and a client's exit does not stop it. The
+last line of its startup output is `ready` or `refused <exit code> <reason>`.
 """
 
 import json
@@ -29,7 +29,6 @@ _START_S = 60.0
 _ASK_AGAIN_S = 0.01
 _ANSWER_S = 2.0
 _STARTS = 3
-"""A start that was killed is retried."""
 
 
 class _KilledError(ClusterError):
@@ -37,10 +36,9 @@ class _KilledError(ClusterError):
 
 
 def start_processor(path: Path, options: ProcessorOptions) -> bool:
-    """Start a processor and wait until it decides. Returns False if another process has the log or is starting.
+    """Spawn a processor and block until it is ready. Return False if another process holds the log's lock.
 
-    Raises the processor's error if it refuses the log: LogError, UsageError or ClusterError. It blocks, so call it in a
-    thread.
+    If the processor rejects the log, its LogError, UsageError or ClusterError is re-raised here.
     """
     refuse_unfit(path)
     try:
@@ -53,7 +51,8 @@ def start_processor(path: Path, options: ProcessorOptions) -> bool:
         with _inheritable(lock) as descriptor:
             report = _start(path, options, descriptor)
     finally:
-        lock.hand_over()  # now only the processor has it, or no process if none started
+        # This leaves the processor as the only holder, or frees the lock if none started.
+        lock.hand_over()
     last = report.strip().rpartition("\n")[2]
     if last != READY:
         word, _, rest = last.partition(" ")
@@ -68,7 +67,7 @@ def start_processor(path: Path, options: ProcessorOptions) -> bool:
 
 @contextmanager
 def _inheritable(lock: ProcessorLock) -> Iterator[int]:
-    """The lock's descriptor for a child. gevent's Popen runs the handlers of a fork, which close the lock's own."""
+    """Yield a lock descriptor for the child. gevent's Popen runs fork hooks that close the original, so dup it."""
     if "gevent.monkey" not in sys.modules:
         yield lock.descriptor
         return
@@ -84,7 +83,7 @@ def _by_hand(path: Path) -> str:
 
 
 def _start(path: Path, options: ProcessorOptions, lock: int) -> str:
-    """Run the program until it is ready or has ended. Returns its output."""
+    """Launch the processor, wait until it is ready or has exited, and return its stderr output."""
     if getattr(sys, "frozen", False) or not sys.executable:
         raise UsageError(f"this program has no Python to start a processor with{_by_hand(path)}")
     try:
@@ -114,15 +113,15 @@ def _start(path: Path, options: ProcessorOptions, lock: int) -> str:
             report = read_report(reader, _START_S)
         except TimeoutError:
             raise ClusterError(f"the processor was not ready within {_START_S:.0f} s") from None
-        started.wait()  # it has started the processor and ends
+        # The launcher exits once it has detached the processor.
+        started.wait()
         return report
     finally:
         os.close(reader)
 
 
 def _import_path() -> Iterator[str]:
-    """The module path of this program, for the processor. A script's own folder is only included if epochfence is in
-    it."""
+    """Yield the processor's PYTHONPATH: epochfence's location, then sys.path without the script's directory."""
     ours = str(Path(__file__).resolve().parents[3])
     yield ours
     for folder in sys.path[1:]:
@@ -131,10 +130,9 @@ def _import_path() -> Iterator[str]:
 
 
 def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket:
-    """Connect to the processor of the log at `path`. If there is none, this starts it.
+    """Connect to the log's processor, starting one if none is running. Blocks.
 
-    Raises the processor's error if it refuses the log, ClusterError if it does not answer in time. It blocks, so call
-    it in a thread.
+    Raises the errors of `start_processor`, or ClusterError on timeout.
     """
     until_s = time.monotonic() + _START_S
     killed = 0
@@ -167,7 +165,7 @@ def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket
 
 
 def _connect(connection: socket.socket, path: Path, until_s: float) -> None:
-    """Connect, and retry while other clients fill the processor's queue. Raises OSError."""
+    """Connect, retrying while the listen backlog is full. Raises OSError."""
     while True:
         try:
             reach(path, connection.connect)
@@ -179,7 +177,7 @@ def _connect(connection: socket.socket, path: Path, until_s: float) -> None:
 
 
 def processor_at(path: Path) -> int | None:
-    """The pid of the processor of the log at `path`, or None."""
+    """Return the pid from the processor's WELCOME message, or None if it does not respond."""
     with open_socket() as connection:
         connection.settimeout(_ANSWER_S)
         try:

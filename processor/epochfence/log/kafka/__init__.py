@@ -1,4 +1,4 @@
-"""The log on Kafka: every Kafka client of this project, its options and errors, and the topics with their schemas."""
+"""The Kafka log backend: client configuration, readers and producers, error handling, and topic administration."""
 
 from epochfence.errors import require_posix
 

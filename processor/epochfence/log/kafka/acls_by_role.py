@@ -1,7 +1,7 @@
-"""The ACLs that each role needs on a cluster, and which of them are missing.
+"""Derive the Kafka ACLs that each role needs, and check which of them a client is missing.
 
-The ACLs on topics come from topics/*.yaml, the others are here. No role needs any other ACL. The names are Kafka's:
-`READ`, `DESCRIBE_CONFIGS`. Kafka lets every reader or writer also describe.
+The readers and writers of the log's topics come from topics/*.yaml; all other ACLs are defined here. In Kafka, READ and
+WRITE each imply DESCRIBE.
 """
 
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -45,15 +45,15 @@ ROLES: Mapping[Role, str] = {
     "publisher": "`publish`",
     "archiver": "`archive --apply`",
 }
-"""The programs of each role."""
+"""The commands and classes that run under each role."""
 assert tuple(ROLES) == get_args(Role)
 
 _CONSUMED_TOPICS = {"consumer": OUTCOMES, "decision-consumer": PUBLISHED_DECISIONS}
-"""Each has a role of its own, because only published decisions can have arguments."""
+"""These are separate roles because only published decisions can contain tool arguments."""
 
 
 class Right(NamedTuple):
-    """An operation on a resource. With `prefixed` it is for all resources whose names begin with `name`."""
+    """Permission for an operation on a resource or, if `prefixed`, on all whose names start with `name`."""
 
     kind: str
     name: str
@@ -65,8 +65,8 @@ class Right(NamedTuple):
 
 
 def rights_of(role: Role, prefix: str) -> list[Right]:
-    """The ACLs of a role for topics with this prefix, in the order of the topics."""
-    if role in _CONSUMED_TOPICS:  # often another team, which must neither read the log nor move a reader's offsets
+    # Consumers often belong to another team, which must neither read the log nor move a reader's offsets.
+    if role in _CONSUMED_TOPICS:
         topic = topic_name(prefix, _CONSUMED_TOPICS[role])
         return [Right(TOPIC, topic, "READ"), Right(GROUP, f"{topic}.", "READ", prefixed=True)]
     roles: set[str] = {role}
@@ -78,14 +78,13 @@ def rights_of(role: Role, prefix: str) -> list[Right]:
 
 
 def _on_topics(roles: Set[str], prefix: str) -> Iterator[Right]:
-    """The ACLs on the topics that a user with these roles needs."""
     for name, spec in load_topic_specs().items():
         operations = ["READ"] if roles & set(spec.readers) else []
         if roles & set(spec.writers):
             operations += ["WRITE"]
         # Every client describes all topics when it connects.
         operations = operations or ["DESCRIBE"]
-        # A planner may lose WRITE on `results` if gateways run all tools, and with it the DESCRIBE that WRITE includes.
+        # Grant DESCRIBE explicitly, so that an operator can revoke WRITE on `results` when gateways run all tools.
         if (roles, name) == ({"planner"}, "results"):
             operations += ["DESCRIBE"]
         if roles & set(spec.describers):
@@ -109,21 +108,20 @@ def _on_others(roles: Set[str], prefix: str) -> Iterator[Right]:
     decides = bool(roles & {"processor", "repair"})
     if decides or "operator" in roles:
         yield Right(GROUP, f"{prefix}processor", "READ" if decides else "DESCRIBE")
-        # For all slots. Without a topic prefix their ids can have any name.
+        # Each processor's transactional id is the topic prefix plus an arbitrary slot name.
         yield Right(TRANSACTIONAL_ID, prefix or "*", "WRITE" if decides else "DESCRIBE", prefixed=bool(prefix))
 
 
 def may(admin: AdminClient, operation: str, topic: str) -> bool:
-    """Whether this client has the right on a topic, as far as the cluster says."""
+    """Return False only if the cluster reports that this client may not perform the operation on the topic."""
     return not _lacks(_operations_on(admin, TOPIC, [topic])[topic], Right(TOPIC, topic, operation))
 
 
 def missing_rights(admin: AdminClient, role: Role, prefix: str, kinds: Sequence[str] = (TOPIC, GROUP)) -> list[Right]:
-    """The ACLs on topics and groups that a role needs and this client lacks.
+    """Return the role's topic and group ACLs that the cluster denies this client.
 
-    The cluster does not answer about transactional ids and about groups that do not exist yet. A right without an
-    answer does not count as missing. Do not ask about groups repeatedly: if the connection is lost meanwhile,
-    librdkafka may end the process (confluentinc/librdkafka#4605).
+    Transactional ids and groups that do not exist yet cannot be checked, and are assumed to be allowed. Avoid polling
+    groups: librdkafka may abort the process if the connection drops mid-request (confluentinc/librdkafka#4605).
     """
     needed = [right for right in rights_of(role, prefix) if right.kind in kinds and not right.prefixed]
     names = {kind: list(dict.fromkeys(r.name for r in needed if r.kind == kind)) for kind in kinds}
@@ -136,20 +134,18 @@ def _lacks(allowed: frozenset[str] | None, right: Right) -> bool:
 
 
 def in_words(role: Role, missing: Sequence[Right]) -> str:
-    """The missing ACLs in words, or an empty text."""
     if not missing:
         return ""
     return f"the cluster does not give the {role} the right {', '.join(map(str, missing))}"
 
 
 def refuse_without(role: Role, missing: Sequence[Right]) -> None:
-    """Raise AccessError if an ACL is missing."""
     if missing:
         raise AccessError(f"{in_words(role, missing)}. `epochfence topics acls --role {role}` prints what it needs")
 
 
 def _operations_on(admin: AdminClient, kind: str, names: list[str]) -> dict[str, frozenset[str] | None]:
-    """The allowed operations on each resource; None if the cluster does not say or the resource does not exist."""
+    """Return the allowed operations per resource, or None where they are unknown or the resource does not exist."""
     answers: dict[str, Future[Any]]
     if kind == TOPIC:
         topics = TopicCollection(names)

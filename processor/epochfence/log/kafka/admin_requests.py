@@ -1,4 +1,8 @@
-"""Sends requests to a cluster with a time limit, and turns Kafka's errors into messages for users."""
+"""Run Kafka admin requests with timeouts, and translate Kafka errors into user-facing ones.
+
+Throughout, `action` completes the message "could not ...", and `required_acl` names the permission to mention if access
+is denied, such as `READ on the topic T`. A ClusterError may be transient; a UsageError needs a fix by the user.
+"""
 
 import time
 from collections.abc import Callable, Mapping
@@ -21,9 +25,8 @@ _WITHOUT_A_LEADER = BETWEEN_LEADERS | {KafkaError._NOENT}
 """_NOENT means "No leaders found". The admin client still reports it minutes after the election of a leader."""
 
 ANSWER_TIMEOUT_S = 10.0
-"""How long one answer of the cluster may take."""
 
-# Errors of the caller: the request can never succeed. All others are the cluster's.
+# Caller errors, for which a retry cannot succeed.
 _WRONG_REQUESTS = {
     KafkaError.TOPIC_EXCEPTION,
     KafkaError.INVALID_PARTITIONS,
@@ -36,11 +39,7 @@ _WRONG_REQUESTS = {
 
 
 def ask(what: str, call: Callable[[], Returned], needs: str = "") -> Returned:
-    """Return `call()`. A KafkaException becomes a ClusterError or UsageError.
-
-    `what` completes the message "could not …". `needs` names the right that the call needs, such as `READ on the topic
-    T`.
-    """
+    """Return `call()`, converting a KafkaException to ClusterError or UsageError."""
     try:
         return call()
     except KafkaException as error:
@@ -48,7 +47,7 @@ def ask(what: str, call: Callable[[], Returned], needs: str = "") -> Returned:
 
 
 def wait(what: str, future: "Future[Returned]", needs: str = "") -> Returned:
-    """The result of an admin request, with the errors of `ask`. The request's own timeout is ANSWER_TIMEOUT_S."""
+    """Return an admin request's result, translating errors. Waits a second longer than the request's own timeout."""
     try:
         return ask(what, lambda: future.result(timeout=ANSWER_TIMEOUT_S + 1), needs)
     except FutureTimeoutError:
@@ -56,7 +55,7 @@ def wait(what: str, future: "Future[Returned]", needs: str = "") -> Returned:
 
 
 def failed_with(future: "Future[Returned]", code: int) -> bool:
-    """Whether this error is the answer to an admin request."""
+    """Wait for an admin request, and return whether it failed with this error code."""
     try:
         error = future.exception(timeout=ANSWER_TIMEOUT_S + 1)
     except FutureTimeoutError:
@@ -71,8 +70,7 @@ def list_offsets(
     level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
     timeout_s: float = ANSWER_TIMEOUT_S,
 ) -> dict[TopicPartition, int]:
-    """The offset of each place; -1 if the request was for a time and no record is as late. Raises the errors of
-    `wait`."""
+    """Like `fetch_offset_info`, but return only the offsets. A timestamp after the last record gives -1."""
     return {place: int(answer.offset) for place, answer in look_up(what, admin, asked, level, timeout_s).items()}
 
 
@@ -83,13 +81,11 @@ def look_up(
     level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
     timeout_s: float = ANSWER_TIMEOUT_S,
 ) -> dict[TopicPartition, ListOffsetsResultInfo]:
-    """Ask the leaders of partitions for offsets, each with the timestamp of its record.
+    """Fetch offsets and their timestamps, retrying through a leader election.
 
-    An admin client keeps its list of leaders for minutes, even after an answer that the list is old. After an election
-    it would get the same error repeatedly. So this function first makes it look up the leaders.
-
-    A broker that was killed stays the leader until its session has ended, by default after 9 seconds. Until then it
-    does not answer. So while another broker answers, this waits for three times `timeout_s`.
+    The admin client caches leaders for minutes, even after a stale-leader error, so each retry refreshes the metadata.
+    A killed broker remains the leader until its session expires (9 s by default), so retries continue for three times
+    `timeout_s` as long as another broker responds.
     """
     deadline = time.monotonic() + _ANSWERS_IN_AN_ELECTION * timeout_s
     while True:
@@ -104,7 +100,6 @@ def look_up(
 
 
 def _ask_for_leaders(what: str, admin: AdminClient, topic: str, timeout_s: float) -> None:
-    """Make the admin client look up the leaders. Raises AccessError if the topic may not be described."""
     metadata = ask(what, lambda: admin.list_topics(topic, timeout=timeout_s))
     error = metadata.topics[topic].error
     if error is not None and error.code() in NOT_ALLOWED:
@@ -112,7 +107,7 @@ def _ask_for_leaders(what: str, admin: AdminClient, topic: str, timeout_s: float
 
 
 def _has_dead_leader(admin: AdminClient, futures: Mapping[TopicPartition, "Future[ListOffsetsResultInfo]"]) -> bool:
-    """Whether a leader has not answered, although the cluster does."""
+    """Return whether a leader failed to respond while the rest of the cluster is reachable."""
     for place, future in futures.items():
         if future.done() and any(failed_with(future, code) for code in NO_ANSWER):
             try:
@@ -123,14 +118,13 @@ def _has_dead_leader(admin: AdminClient, futures: Mapping[TopicPartition, "Futur
 
 
 def _is_between_leaders(future: "Future[ListOffsetsResultInfo]") -> bool:
-    """Whether the answer means that the partition has no leader. Sometimes it has no error, only no offset."""
+    """Detect a missing leader, which shows as either an error or a successful response with an invalid offset."""
     if any(failed_with(future, code) for code in _WITHOUT_A_LEADER):
         return True
     return future.done() and future.exception() is None and future.result().offset == OFFSET_INVALID
 
 
 def as_person_reads(what: str, error: KafkaError, needs: str = "") -> ClusterError | UsageError:
-    """The error to raise for an error of Kafka. `needs` as in `ask`."""
     if error.code() in NOT_ALLOWED:
         return missing_right(what, needs or f"the one behind {error.name()}")
     if advice := compression_advice(error):
@@ -143,19 +137,16 @@ def as_person_reads(what: str, error: KafkaError, needs: str = "") -> ClusterErr
 
 
 def compression_advice(error: KafkaError) -> str:
-    """Advice for the user if the error means that the cluster refuses the compression. Otherwise an empty text."""
     if error.code() in (KafkaError.UNSUPPORTED_COMPRESSION_TYPE, KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT):
         return 'The cluster may not support lz4: set "compression.type" under [kafka] to "gzip" or "none"'
     return ""
 
 
 def to_describe(topic: str) -> str:
-    """The right to see a topic, as `ask` takes it."""
     return f"DESCRIBE on the topic {topic}, which READ and WRITE include"
 
 
 def missing_right(what: str, needs: str) -> AccessError:
-    """The error to raise if the cluster does not allow the request."""
     return AccessError(
         f"could not {what}: the cluster does not allow it. A right is missing: {needs}. `epochfence topics acls` "
         "prints what each role needs"
@@ -163,22 +154,21 @@ def missing_right(what: str, needs: str) -> AccessError:
 
 
 _ABSENT_MAX_S = 60.0
-"""A topic that the cluster does not know for longer was deleted."""
 _absent: dict[str, tuple[float, float]] = {}
-"""For each topic that was missing after it had been there: when the cluster first and last said so, in monotonic
-seconds."""
+"""Topic -> monotonic times at which it was first and last reported missing."""
 
 
 def lost_topic(topic: str, why: str) -> ClusterError | UsageError:
-    """The error to raise if the cluster does not know a topic that was there when the client began.
+    """Return the error for a topic that has disappeared since the client connected.
 
-    A broker that has just started may say so for a moment about any topic. So for a minute this is a ClusterError, and
-    callers retry.
+    A broker that just started may briefly report any topic as unknown. So this is a retriable ClusterError for the
+    first minute, after which the topic is considered deleted.
     """
     now_s = time.monotonic()
     first_s, last_s = _absent.get(topic, (now_s, now_s))
     if now_s - last_s > _ABSENT_MAX_S:
-        first_s = now_s  # it was there again
+        # The last report is old, so this is a new outage.
+        first_s = now_s
     _absent[topic] = first_s, now_s
     said = f"{topic} is not there any more: {why}. See `epochfence topics check`"
     if now_s - first_s > _ABSENT_MAX_S:
@@ -187,13 +177,11 @@ def lost_topic(topic: str, why: str) -> ClusterError | UsageError:
 
 
 def topic_is_there(topic: str) -> None:
-    """Note that the cluster knows the topic. If brokers restart one after the other, it may be missing several times
-    in a minute."""
+    """Reset the grace period, since a rolling restart can hide a topic several times within a minute."""
     _absent.pop(topic, None)
 
 
 def no_answer(what: str, why: str) -> ClusterError:
-    """The error to raise if the cluster does not answer."""
     return ClusterError(
         f"could not {what}: the cluster does not answer ({why}). Check that it runs, and check bootstrap_servers and "
         "[kafka]. `epochfence broker start` starts one on this machine"

@@ -1,4 +1,4 @@
-"""Reads committed records for an event loop. A thread of its own waits for the cluster."""
+"""An asyncio wrapper around the blocking Kafka reader."""
 
 import asyncio
 import threading
@@ -15,10 +15,7 @@ from epochfence.system.thread_pool import ThreadPool
 
 
 class CommittedReading:
-    """A `read_committed` consumer on partitions of one topic, with the thread that waits for it.
-
-    `start` gives the first offset of each partition. Only one task may call `fetch`.
-    """
+    """A `read_committed` consumer of one topic, polled on a dedicated thread. Only one task may call `fetch`."""
 
     def __init__(self, config: Mapping[str, Any], topic: str, start: Mapping[int, int], group: str = "") -> None:
         self._topic = topic
@@ -29,12 +26,12 @@ class CommittedReading:
         self._closing = threading.Event()
         self._paused: set[int] = set()
         self._ahead: Future[Fetched] | None = None
-        """The next fetch. It runs while the caller uses the records of the last one."""
+        """The next fetch, which runs while the caller processes the previous batch."""
 
     async def fetch(self) -> Fetched:
-        """The records that have come. Waits a tenth of a second for the first one, and may return none.
+        """Return the next batch, which is empty if no record arrives within 100 ms.
 
-        Raises the errors of `reader.raise_unless_passing`, and ClusterError if the system gives no thread.
+        Raises the errors of `reader.raise_unless_transient`, or ClusterError if the thread cannot be started.
         """
         with starting_a_thread():
             ahead = self._ahead or self._thread.submit(self._ask)
@@ -52,19 +49,20 @@ class CommittedReading:
         return self._reader.fetch()
 
     def pause(self, numbers: set[int]) -> None:
-        """Fetch nothing of these partitions from now on, and all others again."""
+        """Pause exactly these partitions, and resume all others."""
         if numbers != self._paused:
             self._consumer.resume([TopicPartition(self._topic, number) for number in self._paused - numbers])
             self._consumer.pause([TopicPartition(self._topic, number) for number in numbers - self._paused])
             self._paused = numbers
 
     async def close(self) -> None:
-        """Close the consumer. A running fetch ends first, within a tenth of a second."""
+        """Close the consumer after any running fetch, which takes at most 100 ms."""
         self._closing.set()
         try:
             with starting_a_thread():
                 closing = asyncio.get_running_loop().run_in_executor(self._thread, self._consumer.close)
-        except ClusterError:  # it has never fetched
+        except ClusterError:
+            # The thread never started, so no fetch can be running.
             self._consumer.close()
         else:
             await asyncio.shield(closing)

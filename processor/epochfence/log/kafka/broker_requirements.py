@@ -1,4 +1,4 @@
-"""Compares the settings of the brokers with what the processor needs. Many clusters hide some of them, or all."""
+"""Check broker configuration against the processor's requirements. Settings that a cluster hides are skipped."""
 
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
@@ -12,14 +12,14 @@ from epochfence.settings import Settings
 
 VERIFICATION = "transaction.partition.verification.enable"
 _SHOWN_WITHIN_S = 3.0
-"""A broker that has just died is still listed. A start should not wait long for it."""
+"""Short, so that a dead broker that is still listed does not stall startup."""
 
 BrokerSettings = Mapping[int, Mapping[str, str]]
-"""For each broker, the settings that it shows."""
+"""Broker id -> its visible settings."""
 
 
 class BrokerFault(NamedTuple):
-    """A setting of a broker that does not fit. `sentence` ends with what to do."""
+    """An unsuitable broker setting. `message` includes the fix."""
 
     broker: int
     sentence: str
@@ -28,7 +28,7 @@ class BrokerFault(NamedTuple):
 
 
 def broker_settings(admin: AdminClient) -> BrokerSettings:
-    """Ask every broker. It shows nothing without the right DESCRIBE_CONFIGS on the cluster."""
+    """Fetch every broker's settings. They are empty without DESCRIBE_CONFIGS on the cluster."""
     nodes = wait("describe the cluster", admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S)).nodes
     resources = {node.id: ConfigResource(ResourceType.BROKER, str(node.id)) for node in nodes}
     # A request may name only one broker.
@@ -45,7 +45,6 @@ def broker_settings(admin: AdminClient) -> BrokerSettings:
 
 
 def broker_faults(shown: BrokerSettings, settings: Settings, topics: Container[str]) -> Iterator[BrokerFault]:
-    """The settings that are known and do not fit. `topics` are the topics that the cluster has."""
     for number, values in sorted(shown.items()):
         yield from _internal_topics(number, shown, topics)
         if values.get(VERIFICATION, "true").lower() != "true":
@@ -67,13 +66,14 @@ def broker_faults(shown: BrokerSettings, settings: Settings, topics: Container[s
 
 
 def _internal_topics(number: int, shown: BrokerSettings, topics: Container[str]) -> Iterator[BrokerFault]:
-    """Settings that keep the cluster from creating or writing its own two topics."""
+    """Report internal topics that need more replicas than there are brokers."""
     for name, topic in (
         ("transaction.state.log.replication.factor", "__transaction_state"),
         ("transaction.state.log.min.isr", "__transaction_state"),
         ("offsets.topic.replication.factor", "__consumer_offsets"),
     ):
         copies = _number(shown[number], name)
+        # The replication factor matters only until the topic exists; min.isr applies to every write.
         if copies is not None and copies > len(shown) and (name.endswith("isr") or topic not in topics):
             sentence = (
                 f"{name} is {copies}, but the number of running brokers is {len(shown)}. So the cluster cannot use "

@@ -1,7 +1,7 @@
-"""Reads the committed records of `decisions` or `epoch-table`: all that are there now, or new ones too.
+"""Read or tail the `decisions` or `epoch-table` topic on Kafka, with `read_committed` isolation.
 
-It always reads with `read_committed`. A record in an open transaction may still be aborted, and no client may act on
-it.
+Partitions are merged by timestamp. Decisions are also held back until they are *sealed*, that is, confirmed by the
+checkpoint that ends their transaction (docs/protocol.md, "The seal").
 """
 
 import time
@@ -28,12 +28,11 @@ from epochfence.wire.codec import OutputDecoder
 
 _BATCH = 2_000
 _PATIENCE_S = 0.1
-"""Longest time from a call of `stop` to the next."""
 _SILENCE_S = 5.0
-"""After this time without an expected record, ask the cluster whether it is still there."""
+"""After this long without an expected record, check that the cluster is reachable."""
 _HELD_MAX_RECORDS = 10_000
 _HELD_MAX_BYTES = 4 << 20
-"""At most this much of one partition is held while the merge waits for another."""
+"""Per-partition limit while the merge waits for a slower partition."""
 _EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
@@ -43,10 +42,10 @@ def _silent(_line: str) -> None:
 
 
 class CommittedLog:
-    """Reads one topic of the processor. As a context manager it closes its consumer at the end.
+    """The Kafka implementation of CommittedTopic.
 
-    While it reads, it calls `stop` at least every 100 ms; True ends the reading. It calls `notify` with a line for a
-    user if it has to wait. Raises UsageError if the topic is missing, ClusterError if no broker answers.
+    Reads poll `stop` at least every 100 ms and end when it returns True. `notify` receives a user-facing message when a
+    read has to wait. Raises UsageError if the topic is missing, and ClusterError if no broker responds.
     """
 
     def __init__(
@@ -88,17 +87,16 @@ class CommittedLog:
         return described
 
     def all_of(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """Everything that these partitions hold now: from the first record to the high watermark.
+        """Return each partition's range from its earliest offset to its high watermark.
 
-        The high watermark is read as read_uncommitted, and the reading waits for open transactions. Up to the last
-        stable offset it would miss the newest decisions of a processor that has just died.
+        Ending at the last stable offset instead would miss the newest decisions of a processor that has just died.
         """
         earliest = self._offsets(partitions, _EARLIEST, IsolationLevel.READ_UNCOMMITTED)
         high_watermark = self._offsets(partitions, _LATEST, IsolationLevel.READ_UNCOMMITTED)
         return {number: Span(earliest[number], high_watermark[number]) for number in partitions}
 
     def from_now(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """The spans that select only the records that are committed from now on."""
+        """Return an empty span at each partition's last stable offset, for following only new records."""
         stable = self._offsets(partitions, _LATEST, IsolationLevel.READ_COMMITTED)
         return {number: Span(offset, offset) for number, offset in stable.items()}
 
@@ -108,14 +106,12 @@ class CommittedLog:
         return {place.partition: offset for place, offset in ends.items()}
 
     def read(self, spans: Mapping[int, Span], *, follow: bool = False) -> Iterator[CommittedRecord]:
-        """The committed records of the spans, merged by the broker's timestamps.
+        """Yield the records in `spans` in timestamp order. With `follow`, keep tailing until `stop` returns True.
 
-        With `follow` it continues after the spans until `stop` returns True. Of `decisions` it gives only those that
-        count (protocol, *The seal*), and it reads a transaction that began in a span to its end. It waits for open
-        transactions in the spans.
+        Waits for open transactions in a span, and reads past its end to complete a transaction of decisions.
 
-        Raises ClusterError if the cluster no longer answers; with `follow` it waits instead. Raises LogError if records
-        are gone or cannot be read.
+        Raises ClusterError if the cluster stops responding (while tailing, it waits instead), and LogError if records
+        were deleted or are unreadable.
         """
         merge = TimeMerge(number for number, span in spans.items() if span.start < span.end)
         wanted = spans if follow else {number: span for number, span in spans.items() if span.start < span.end}
@@ -127,7 +123,7 @@ class CommittedLog:
             for message in messages:
                 self._take(committed_record(message), spans, follow, merge)
             for number, end in self._reader.ends.items():
-                # Before the end of the span a transaction is open, so wait for it.
+                # An EOF before the span's end only means that a transaction is still open.
                 if end >= spans[number].end and number in merge.unfinished:
                     self._tell_unsealed(number)
                     merge.reached_end(number)
@@ -141,7 +137,7 @@ class CommittedLog:
         self._consumer.unassign()
 
     def _take(self, record: CommittedRecord, spans: Mapping[int, Span], follow: bool, merge: TimeMerge) -> None:
-        """Offer the records that this one seals to the merge. A span ends only after its last run is sealed."""
+        """Pass a record through the seal filter to the merge, and finish its partition if the span is complete."""
         number = record.partition
         end = spans[number].end
         if record.offset < end or follow or number in merge.unfinished:
@@ -166,7 +162,7 @@ class CommittedLog:
             )
 
     def _hold_within_bounds(self, merge: TimeMerge, paused: set[int]) -> None:
-        """Pause a partition that has too many waiting records, and resume it when they are used."""
+        """Pause partitions whose buffer is over the limit, and resume them at a quarter of it."""
         for number in merge.partitions:
             records, size = merge.held_of(number)
             if number not in paused:

@@ -1,8 +1,7 @@
-"""Lets the start of a program wait out the death of one broker.
+"""Retry startup while the cluster fails over from a dead broker.
 
-A broker that was killed stays in the cluster's metadata until its session has ended, by default after 9 seconds. Until
-then the cluster may name it as the controller, and an admin client that has heard so asks only this broker. So a start
-that got no answer begins again with new clients, as long as another broker answers.
+A killed broker stays in the metadata until its session expires (9 s by default). If it is listed as the controller, an
+admin client keeps sending requests only to it. So startup is retried with new clients while another broker responds.
 """
 
 from collections.abc import Callable
@@ -25,7 +24,7 @@ _ANY_BROKER_S = 2.0
 
 
 def despite_an_election(start: Callable[[], Started], settings: Settings, bootstrap: str) -> Started:
-    """Return `start()`, which opens its own clients. Raises its ClusterError if further starts cannot help."""
+    """Return `start()`, retrying on ClusterError. `start` must open new clients each time."""
     for _ in range(_FURTHER_STARTS):
         try:
             return start()
@@ -37,7 +36,7 @@ def despite_an_election(start: Callable[[], Started], settings: Settings, bootst
 
 
 def _has_other_brokers(settings: Settings, bootstrap: str) -> bool:
-    """Whether any broker answers, and its cluster has more than one."""
+    """Return whether the cluster is reachable and has more than one broker."""
     admin = lasting_admin(admin_config(settings, bootstrap))
     try:
         return len(admin.list_topics(ANY_TOPIC, timeout=_ANY_BROKER_S).brokers) > 1

@@ -1,8 +1,7 @@
-"""The meaning of the cluster's errors for a reader: the processor, a start, or a client.
+"""Classify Kafka consumer errors as transient or permanent.
 
-When a broker dies, its partitions have no leader until others are elected. Meanwhile a reader gets errors that say
-nothing about the log. Treated as damage, they would stop a sound partition (exit code 4). Treated as a lost cluster,
-they would end a process that only has to wait (exit code 3).
+During a broker failover, consumers get errors that only require waiting. Mistaking one for log corruption would halt a
+healthy partition (exit code 4), and mistaking it for a lost cluster would end the process (exit code 3).
 """
 
 from confluent_kafka import KafkaError
@@ -10,7 +9,6 @@ from confluent_kafka import KafkaError
 from epochfence.errors import PortableError
 
 NO_ANSWER = frozenset({KafkaError._TRANSPORT, KafkaError._TIMED_OUT, KafkaError._ALL_BROKERS_DOWN, KafkaError._RESOLVE})
-"""No broker has answered."""
 
 BETWEEN_LEADERS = frozenset(
     {
@@ -24,7 +22,6 @@ BETWEEN_LEADERS = frozenset(
         KafkaError.OFFSET_NOT_AVAILABLE,  # a new leader that does not know the committed offset yet
     }
 )
-"""The broker does not lead the partition any more, or not yet."""
 
 BETWEEN_COORDINATORS = frozenset(
     {
@@ -35,17 +32,14 @@ BETWEEN_COORDINATORS = frozenset(
         KafkaError._MAX_POLL_EXCEEDED,  # the group has given the partitions to others; the next poll joins it again
     }
 )
-"""The broker does not coordinate the group any more, or not yet."""
 
 PASSING = NO_ANSWER | BETWEEN_LEADERS | BETWEEN_COORDINATORS
-"""Errors after which librdkafka continues by itself. No record was skipped."""
+"""Errors that librdkafka recovers from without skipping a record."""
 
 PASSING_ALONE = PASSING | {KafkaError.GROUP_AUTHORIZATION_FAILED}
-"""Errors after which a reader without a group continues. librdkafka needs the name of a group even from such a reader,
-and looks the group up, which the cluster may refuse."""
+"""librdkafka looks up `group.id` even for a consumer that never joins the group, so a denial is harmless there."""
 
 GONE = frozenset({KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE})
-"""There is no record at the offset."""
 
 NO_TOPIC = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION})
 
@@ -60,22 +54,22 @@ NOT_ALLOWED = frozenset(
 
 
 def passes_by_itself(error: KafkaError, partition: int | None, *, is_alone: bool = False) -> bool:
-    """Whether librdkafka continues by itself, without skipping a record of the partition.
+    """Return whether librdkafka recovers from the error without skipping a record.
 
-    A broker may refuse a fetch for a short time for many reasons. Negative codes come from librdkafka itself: it could
-    not read the data and continues after it. But -1 is a broker's UNKNOWN_SERVER_ERROR. `is_alone` is for a reader
-    without a group.
+    A broker's fetch error (a positive code, or -1 for UNKNOWN) is transient unless listed as permanent. Other negative
+    codes come from librdkafka, which may have skipped unreadable data. `is_standalone` means no consumer group is used.
     """
     code = error.code()
     is_refusal = partition is not None and (code > 0 or code == KafkaError.UNKNOWN)
     return code in (PASSING_ALONE if is_alone else PASSING) or (is_refusal and code not in _FOR_GOOD)
 
 
-_FOR_GOOD = GONE | NO_TOPIC | NOT_ALLOWED | {KafkaError.INVALID_MSG}  # a record that the broker cannot read itself
+# INVALID_MSG means that the broker itself cannot read the record.
+_FOR_GOOD = GONE | NO_TOPIC | NOT_ALLOWED | {KafkaError.INVALID_MSG}
 
 
 class RecordTooLargeError(PortableError):
-    """A topic does not accept a record of this processor. Deciding again would only repeat it."""
+    """A processor's output record exceeds the topic's size limit. Retrying would produce the same record."""
 
     def __init__(self, size_bytes: int, topic: str, partition: int) -> None:
         super().__init__(

@@ -1,4 +1,7 @@
-"""Finds partitions beyond the pinned count, and the events in them. No processor reads these events."""
+"""Find events that were sent to partitions that no processor reads.
+
+A log's partition count is pinned at creation. Partitions added to its topics later are *extra* and stay unread.
+"""
 
 from typing import NamedTuple
 
@@ -14,7 +17,7 @@ _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 class StrayRecords(NamedTuple):
-    """The offsets that are in use in an extra partition. Transaction markers take offsets too."""
+    """The used offset range of an extra partition, including any transaction markers."""
 
     topic: str
     partition: int
@@ -22,12 +25,11 @@ class StrayRecords(NamedTuple):
 
     @property
     def offsets(self) -> int:
-        """The number of these offsets."""
         return self.bounds.high_watermark - self.bounds.earliest
 
 
 def extra_partitions(admin: AdminClient, facts: TopicFacts) -> list[TopicPartition]:
-    """The partitions of the input topics beyond the pinned count. Raises ClusterError, or UsageError."""
+    """Return the extra partitions of the input topics. Raises ClusterError or UsageError."""
     return [
         TopicPartition(topic.name, number)
         for topic in descriptions_of(admin, facts.input_topics)
@@ -36,7 +38,7 @@ def extra_partitions(admin: AdminClient, facts: TopicFacts) -> list[TopicPartiti
 
 
 def stray_records(admin: AdminClient, facts: TopicFacts) -> list[StrayRecords]:
-    """The extra partitions that are not empty, up to their last stable offsets. Raises as `extra_partitions`."""
+    """Return the range of each non-empty extra partition, up to its last stable offset."""
     places = extra_partitions(admin, facts)
     if not places:
         return []

@@ -1,12 +1,10 @@
-"""Connects to a cluster for the first time. If that fails, it finds the reason within a second or two.
+"""Open the first connection to a cluster, and diagnose wrong security settings within a second or two.
 
-librdkafka keeps trying whatever the cluster answers, and a request ends with a timeout without a reason. But librdkafka
-reports error events meanwhile:
+librdkafka retries regardless of the cause, so a request would just time out. This module watches its error events:
 
-1. `_AUTHENTICATION` means that the cluster refuses the user or the mechanism, `_SSL` that a certificate cannot be
-   verified.
-2. With the wrong security.protocol the cluster closes every connection without an answer. Then one request asks the
-   listener which protocol it speaks.
+1. `_AUTHENTICATION` means a rejected user or mechanism, and `_SSL` a certificate that cannot be verified.
+2. With the wrong security.protocol, the broker simply closes each connection. A hand-built SaslHandshake request then
+   detects which protocol the listener expects.
 """
 
 import re
@@ -33,28 +31,27 @@ _LOST = re.compile(r"Disconnected|Local: (?:Broker|Timed out)")
 _ALERT = "SSL alert number"
 """If the cluster refuses a client's certificate, librdkafka reports a transport error with this text."""
 _NO_SASL = "not valid in current SASL state"
-"""The answer of a listener that needs no user."""
+"""The error from a listener that does not use SASL."""
 _OTHERS_S = 1.0
-"""After one broker has refused this client, the others have this time to accept it."""
+"""After one broker rejects the client, wait this long in case another accepts it."""
 _LISTENER_AFTER_S = 0.5
-"""A starting broker closes connections too, so they mean nothing for this time."""
+"""A broker that is starting also closes connections, so do not probe immediately."""
 _LISTENER_TIMEOUT_S = 1.0
 _DEFAULT_PORT = 9092
 
-# SaslHandshake, version 1, without a client id, for the mechanism ''. No mechanism has this name. So a listener with
-# SASL answers with its mechanisms, and another one answers that SASL is not allowed here.
+# A SaslHandshake v1 request (API key 17) with no client id and an empty mechanism name. A SASL listener responds with
+# its supported mechanisms, and any other listener with ILLEGAL_SASL_STATE.
 _CORRELATION = 1
 _HANDSHAKE = struct.pack(">ihhihh", 12, 17, 1, _CORRELATION, -1, 0)
 _NO_SASL_HERE = 34
-"""Kafka's ILLEGAL_SASL_STATE."""
 _ANSWER_MAX_BYTES = 10_000
 
 
 def open_admin(settings: Settings, bootstrap: str) -> AdminClient:
-    """An admin client that has reached the cluster. It continues after a restart of the brokers.
+    """Return a connected admin client that survives broker restarts.
 
-    Raises AccessError if the cluster refuses the client or speaks another security protocol; the message names the
-    settings. Raises ClusterError if no broker answers within ANSWER_TIMEOUT_S.
+    Raises AccessError for wrong credentials, certificates or security protocol, and ClusterError if no broker responds
+    within RESPONSE_TIMEOUT_S.
     """
     heard: list[KafkaError] = []
     config = admin_config(settings, bootstrap)
@@ -63,12 +60,13 @@ def open_admin(settings: Settings, bootstrap: str) -> AdminClient:
         _reach(weakref.proxy(admin), config, heard)
         return lasting_admin(config, admin)
     finally:
-        # The traceback of an error keeps the variables of both functions. A client would go on connecting there.
+        # A traceback keeps local variables alive, and a live client would keep reconnecting. Hence the `del` here and
+        # the weak proxy above.
         del admin
 
 
 def _reach(admin: AdminClient, config: Mapping[str, Any], heard: list[KafkaError]) -> None:
-    """Wait for the first answer. Each poll adds the client's errors to `heard`."""
+    """Wait for the first response. Each poll runs the error callback, which appends to `errors`."""
     answer = admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S)
     began_s = time.monotonic()
     look_at_listener_s = began_s + _LISTENER_AFTER_S
@@ -87,7 +85,7 @@ def _reach(admin: AdminClient, config: Mapping[str, Any], heard: list[KafkaError
             _refuse_other_protocol(config)
             look_at_listener_s = now_s + _LISTENER_AFTER_S
     if not answer.done() or answer.exception() is not None:
-        # The request itself only reports that its time is over.
+        # The request itself reports only a timeout, so take the cause from the error events.
         reasons = [_reason(error) for error in heard if error.code() != KafkaError._ALL_BROKERS_DOWN]
         raise no_answer(
             f"reach the cluster at {config['bootstrap.servers']}",
@@ -96,19 +94,18 @@ def _reach(admin: AdminClient, config: Mapping[str, Any], heard: list[KafkaError
 
 
 def _refuses_us(error: KafkaError) -> bool:
-    """Whether the error is about credentials. A lost connection has the same codes."""
+    """Distinguish rejected credentials from a dropped connection, which has the same error codes."""
     if _ALERT in error.str():
         return True
     return error.code() in (KafkaError._AUTHENTICATION, KafkaError._SSL) and _LOST.search(error.str()) is None
 
 
 def _reason(error: KafkaError) -> str:
-    """The cause in librdkafka's message, without the place and the state of the connection."""
+    """Strip the broker address and connection state from librdkafka's message."""
     return re.sub(r"^\S+/\S+: | \(after \d+ms in state \w+\)$", "", error.str())
 
 
 def _refused(config: Mapping[str, Any], refusal: KafkaError) -> AccessError:
-    """The error for a login or a TLS handshake that has failed, with the options to check."""
     reason = _reason(refusal)
     where = config["bootstrap.servers"]
     if refusal.code() == KafkaError._AUTHENTICATION:
@@ -130,7 +127,7 @@ def _refused(config: Mapping[str, Any], refusal: KafkaError) -> AccessError:
 
 
 def _certificate_fault(config: Mapping[str, Any]) -> str | None:
-    """The fault of the cluster's certificate in OpenSSL's words, because librdkafka does not name it."""
+    """Repeat the TLS handshake in Python to get OpenSSL's verification error, which librdkafka omits."""
     file = config.get("ssl.ca.location")
     text = config.get("ssl.ca.pem")
     for host, port in _addresses(config):
@@ -148,11 +145,8 @@ def _certificate_fault(config: Mapping[str, Any]) -> str | None:
     return None
 
 
-# ---- the protocol of a listener -----------------------------------------------------------------------------------
-
-
 class Listener(NamedTuple):
-    """The protocol of a listener. `mechanisms` are its SASL mechanisms, or None if it needs no user."""
+    """A listener's security protocol. `mechanisms` is None if it does not use SASL."""
 
     tls: bool
     mechanisms: tuple[str, ...] | None
@@ -167,7 +161,7 @@ class Listener(NamedTuple):
 
 
 def _refuse_other_protocol(config: Mapping[str, Any]) -> None:
-    """Raise AccessError if the cluster speaks another security protocol than the settings name."""
+    """Raise AccessError if the first listener that responds does not use the configured security.protocol."""
     said = str(config.get("security.protocol", "PLAINTEXT")).upper()
     for host, port in _addresses(config):
         listener = ask_listener(host, port)
@@ -184,8 +178,9 @@ def _refuse_other_protocol(config: Mapping[str, Any]) -> None:
 
 
 def ask_listener(host: str, port: int) -> Listener | None:
-    """Ask for SASL without TLS, then with it. None if the answer is not in Kafka's protocol."""
-    anybody = ssl.create_default_context()  # this sends no secret, so it accepts any certificate
+    """Send a SaslHandshake in plaintext, then over TLS. Return None if neither gets a Kafka response."""
+    # The probe sends no secrets, so it can skip certificate verification.
+    anybody = ssl.create_default_context()
     anybody.check_hostname = False
     anybody.verify_mode = ssl.CERT_NONE
     for tls in (False, True):
@@ -202,7 +197,10 @@ def ask_listener(host: str, port: int) -> Listener | None:
 
 
 def _mechanisms(size: bytes, connection: socket.socket) -> tuple[str, ...] | None:
-    """Read the answer to a SaslHandshake. Raises ValueError for any other bytes."""
+    """Read a SaslHandshake response. Raises ValueError if it is malformed.
+
+    After a 10-byte header (correlation id, error code, count) come the length-prefixed mechanism names.
+    """
     (length,) = struct.unpack(">i", size)
     if not 10 <= length <= _ANSWER_MAX_BYTES:
         raise ValueError("no answer of Kafka's")
@@ -232,10 +230,11 @@ def _exactly(connection: socket.socket, size: int) -> bytes:
 
 
 def _addresses(config: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
-    """The bootstrap servers: host:port, with an optional protocol:// before it; without a port it is 9092."""
+    """Yield (host, port) for each `[protocol://]host[:port]` entry."""
     for server in str(config["bootstrap.servers"]).split(","):
         host, _, port = server.strip().rpartition("://")[2].rpartition(":")
         if port.isdigit():
             yield host.strip("[]"), int(port)
         elif port:
+            # Without a colon, rpartition leaves the host name in `port`.
             yield port, _DEFAULT_PORT

@@ -9,11 +9,11 @@ import weakref
 
 
 class ClientOwner:
-    """The base of a class that holds Kafka clients. A forked process never frees its parent's objects of this class."""
+    """Base class for objects that hold Kafka clients. A forked child never frees inherited instances."""
 
     def __init__(self) -> None:
         self.is_inherited = False
-        """Whether the clients belong to a parent process. Then do not close them."""
+        """True in a forked child, which must not close the clients."""
         _owners.add(self)
 
 

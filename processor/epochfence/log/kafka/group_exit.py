@@ -1,8 +1,7 @@
-"""Closes a consumer that has subscribed to a group.
+"""Close a consumer group member without deadlocking.
 
-close() can hang for ever if the callback of a rebalance still waits in the consumer's queue
-(confluentinc/librdkafka#4884). It holds the GIL then, so no thread can end the process. The callbacks must run first,
-and the consumer must be in a state in which no new one comes.
+`Consumer.close()` can hang forever, holding the GIL, if a rebalance callback is still queued
+(confluentinc/librdkafka#4884). So first drain the callbacks and make sure that no new ones arrive.
 """
 
 import time
@@ -16,10 +15,10 @@ _POLL_S = 0.01
 
 
 def close_member(consumer: Consumer, *, keep_partitions: bool = False) -> None:
-    """Leave the group and close. The callbacks may run, and `on_assign` should only assign nothing.
+    """Leave the group and close. Rebalance callbacks may still run; `on_assign` should then assign an empty list.
 
-    With `keep_partitions`, a static member that has partitions does not leave. Its next process gets them without a
-    rebalance.
+    With `keep_partitions`, a static member that has partitions stays in the group, so that it gets them back after a
+    restart without a rebalance.
     """
     deadline = time.monotonic() + _PATIENCE_S
     with suppress(KafkaException):  # after a fatal error close() runs no callback
@@ -32,7 +31,7 @@ def close_member(consumer: Consumer, *, keep_partitions: bool = False) -> None:
 
 
 def _leave(consumer: Consumer, deadline: float) -> None:
-    """librdkafka postpones `unsubscribe` until a rebalance is over. It forgets its member id when it leaves."""
+    """Unsubscribe and poll until the member id is cleared, since librdkafka defers leaving during a rebalance."""
     consumer.unsubscribe()
     while consumer.memberid() and time.monotonic() < deadline:
         consumer.poll(_POLL_S)

@@ -1,9 +1,9 @@
-"""Requests to a group coordinator. They avoid two crashes of librdkafka's admin client, seen with version 2.16.
+"""Group coordinator requests that work around two crashes in the admin client of librdkafka 2.16.
 
-1. It aborts the process if it finds the coordinator after the request has timed out (confluentinc/librdkafka#4605). So
-   a request gets librdkafka's longest timeout, and the caller's timeout is applied here.
-2. It segfaults if the coordinator has moved when it asks for offsets (confluentinc/librdkafka#5040). So a consumer asks
-   for them.
+1. It aborts if it finds the coordinator after the request has timed out (confluentinc/librdkafka#4605). So requests use
+   the maximum timeout, and the caller's timeout is enforced here.
+2. It segfaults if the coordinator moves during an offset fetch (confluentinc/librdkafka#5040). So offsets are fetched
+   with a consumer instead.
 """
 
 import time
@@ -31,7 +31,7 @@ _COORDINATOR_MOVES = frozenset(
 def request_description(
     admin: AdminClient, group: str, timeout_s: float = ANSWER_TIMEOUT_S, **options: Any
 ) -> "Future[ConsumerGroupDescription]":
-    """Describe the group. The returned future is done; without an answer in time, its error is _TIMED_OUT."""
+    """Describe the group and return the completed future, which fails with _TIMED_OUT after `timeout_s`."""
     request = admin.describe_consumer_groups([group], request_timeout=_LONGEST_TIMEOUT_S, **options)[group]
     return _wait_or_abandon(admin, request, timeout_s)
 
@@ -53,7 +53,7 @@ def _wait_or_abandon(admin: AdminClient, request: "Future[Answer]", timeout_s: f
 
 
 def committed_offsets(config: dict[str, Any], partitions: list[TopicPartition]) -> list[TopicPartition]:
-    """The offsets of the group in `config`, without joining it. Raises ClusterError."""
+    """Fetch the offsets of the group in `config` without joining it. Raises ClusterError."""
     group = config["group.id"]
     deadline = time.monotonic() + ANSWER_TIMEOUT_S
     with closing(open_client(Consumer, config)) as consumer:

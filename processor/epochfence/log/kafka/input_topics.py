@@ -1,5 +1,7 @@
-"""The facts about the four input topics that a sender needs: their partitions, their largest record, and the meaning of
-errors."""
+"""Turn events into records for the four input topics: routing, size limits, write access and delivery errors.
+
+Keys are routed with the *pinned* partition count, the one the log was created with, even if a topic has since grown.
+"""
 
 import math
 import time
@@ -36,8 +38,6 @@ from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_OF_EVENT
 
 
 class Outgoing(NamedTuple):
-    """The record of an event, with its topic and partition."""
-
     topic: str
     partition: int
     key: bytes
@@ -45,14 +45,13 @@ class Outgoing(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The size of key and value in bytes."""
         return len(self.key) + len(self.value)
 
 
 def sender_partition_count(
     settings: Settings, bootstrap: str, admin: AdminClient, input_counts: Iterable[int]
 ) -> int | None:
-    """The pinned partition count. None if this sender may only write events, and so cannot see `decisions`."""
+    """Return the pinned partition count, or None for a write-only client that cannot describe `decisions`."""
     try:
         (decisions,) = descriptions_of(admin, [topic_name(settings.topic_prefix, DECISIONS)])
     except UsageError:
@@ -61,9 +60,9 @@ def sender_partition_count(
 
 
 class InputTopics:
-    """The input topics under the prefix of the settings. Without `partition_count` it looks up the pinned count.
+    """A sender's view of the input topics. Fetches the pinned count unless `partition_count` is given.
 
-    Raises UsageError if one of the four is missing, ClusterError if no broker answers within 10 s.
+    Raises UsageError if a topic is missing, and ClusterError if no broker responds within 10 s.
     """
 
     def __init__(
@@ -83,28 +82,28 @@ class InputTopics:
             partition_count = sender_partition_count(settings, bootstrap, admin, self._counts.values())
         self._pinned_count = partition_count
         self._writable_s: dict[str, float] = {}
-        """When the cluster last allowed writes to each topic, in monotonic seconds."""
-        shown = message_limits(admin, wanted)  # few senders may read the settings of topics
+        """Topic -> monotonic time of the last successful WRITE permission check."""
+        # Most senders may not read topic configs, and fall back to the default limit.
+        shown = message_limits(admin, wanted)
         most = INPUT_MESSAGE_MAX_BYTES
         self._max_bytes = {topic: min(shown.get(topic, most), most) for topic in wanted}
 
     @property
     def smallest_max_bytes(self) -> int:
-        """The smallest of the four topics' limits on a record."""
+        """The lowest record size limit among the four topics."""
         return min(self._max_bytes.values())
 
     def topic_of(self, kind: type[Event]) -> str:
-        """The topic for events of this kind."""
         return self._topics[TOPIC_OF_EVENT[kind]]
 
     def is_writable(self, kind: type[Event], within_s: float = math.inf) -> bool:
-        """Whether the cluster has allowed such events in the last `within_s` seconds."""
+        """Return whether `require_write_access` succeeded in the last `within_s` seconds."""
         return time.monotonic() - self._writable_s.get(self.topic_of(kind), -math.inf) < within_s
 
     def require_right_to_write(self, kind: type[Event]) -> None:
-        """Ask the cluster. Raises AccessError if such events may not be written.
+        """Raise AccessError unless the cluster grants WRITE on the event type's topic.
 
-        A producer without any right to write would fail with an unclear error.
+        Checked up front, because a producer with no write permission at all fails with an obscure error.
         """
         topic = self.topic_of(kind)
         if not may(self._admin, "WRITE", topic):
@@ -112,16 +111,17 @@ class InputTopics:
         self._writable_s[topic] = time.monotonic()
 
     def outgoing(self, event: Event) -> Outgoing:
-        """The record of an event.
+        """Encode and route an event.
 
-        Raises TooLargeError for an event that is too large for any topic, UsageError for a topic that may not be
-        described and for a value that has no bytes.
+        Raises TooLargeError if it is oversized, and UsageError if it cannot be encoded or its topic cannot be
+        described.
         """
         topic = self.topic_of(type(event))
         try:
             key = key_of(event.call_id)
             value = encode_event(event)
-        except (ValueError, TypeError) as error:  # a number over 64 bits, half a character, or a wrong type
+        except (ValueError, TypeError) as error:
+            # For example an integer over 64 bits, a lone surrogate, or a wrong type.
             raise UsageError(f"the event cannot be written: {error}") from None
         if len(key) + len(value) > INPUT_MESSAGE_MAX_BYTES:
             raise self._too_large(topic, len(key) + len(value))
@@ -134,10 +134,11 @@ class InputTopics:
         return self._counts[topic]
 
     def error(self, outgoing: Outgoing, error: KafkaError) -> EpochfenceError:
-        """The error for a record that was not acknowledged. After a ClusterError the caller may retry."""
+        """Return the error to raise for a failed delivery. A ClusterError is retriable."""
         topic = outgoing.topic
         code = error.code()
-        self._writable_s.pop(topic, None)  # the right may have been taken away
+        # The permission may have been revoked.
+        self._writable_s.pop(topic, None)
         if code == KafkaError.MSG_SIZE_TOO_LARGE:
             return self._too_large(topic, outgoing.size)
         if code in NO_TOPIC:

@@ -1,6 +1,6 @@
-"""Gets tokens for SASL OAUTHBEARER from the function that the setting `token_provider` names.
+"""Fetch and cache SASL OAUTHBEARER tokens from the function named by the `token_provider` setting.
 
-All Kafka clients of a process share one token. While it is valid, no client fails because of the token service.
+All Kafka clients in a process share one token, so an outage of the token service is harmless until it expires.
 """
 
 import os
@@ -21,19 +21,19 @@ from epochfence.logger import Log
 log = Log()
 
 _IS_IN_MS = 1e11
-"""A larger time is in ms, as Amazon's signer gives it. In seconds it would be in the year 5138."""
+"""Larger expiry times are in milliseconds, as from Amazon's signer. In seconds, this would be the year 5138."""
 _FRESH_AT_MOST_S = 300.0
-"""A token may be revoked before it expires, so new clients do not get an old one while the service answers."""
+"""Renew even long-lived tokens after this time, since they may have been revoked."""
 _RENEWAL_WAIT_S = 1.0
 _RETRY_S = 5.0
 _MARGIN_S = 1.0
-"""librdkafka refuses a token that expires on its way there."""
+"""librdkafka rejects a token that has expired by the time it is handed over."""
 
 
 class TokenProvider:
-    """A user's function without arguments. It returns a token, and when it expires in seconds or ms since 1970.
+    """Wraps a user function that returns (token, expiry as Unix seconds or milliseconds).
 
-    Raises UsageError if there is no such function.
+    Raises UsageError if the function cannot be imported.
     """
 
     def __init__(self, name: str) -> None:
@@ -49,10 +49,10 @@ class TokenProvider:
             raise UsageError(f"token_provider: {name} is not a function")
 
     def __call__(self) -> tuple[str, float]:
-        """A token, and its expiry in seconds. No error has the token in its text.
+        """Return (token, expiry in Unix seconds). Error messages never contain the token.
 
-        Raises ClusterError if the function raises, because its service may answer later, and a restarted worker must
-        not end the processor for that. Raises AccessError if it returns something else.
+        If the function raises, raise the retriable ClusterError, so that a service outage during a worker restart does
+        not stop the processor. Raise AccessError for an invalid return value.
         """
         try:
             given = self._function()
@@ -69,9 +69,9 @@ class TokenProvider:
 
 
 class TokenCache:
-    """Shares a provider's token between threads.
+    """Shares a token between threads.
 
-    It renews the token on demand after half of its life. That is before librdkafka asks again, at 80 percent.
+    Renews it on demand after half of its lifetime, so that librdkafka's refresh at 80 percent gets a new one.
     """
 
     def __init__(self, provider: Callable[[], tuple[str, float]]) -> None:
@@ -87,7 +87,7 @@ class TokenCache:
 
     def __call__(self, config: str | None = None) -> tuple[str, float]:
         """The `oauth_cb` of confluent_kafka. Raises the provider's errors only if there is no valid token."""
-        # A request that hangs for ever must not keep all later clients from asking.
+        # Proceed without the lock on timeout, so that one hung request cannot block all other clients.
         has_lock = self._lock.acquire(timeout=_RETRY_S)
         try:
             if self._is_valid() and time.time() >= self._renew_at_s:
@@ -126,7 +126,7 @@ class TokenCache:
 
 @cache
 def token_provider(name: str) -> TokenCache:
-    """The provider of this name. Its first token is fetched here, because librdkafka would hide the error."""
+    """Return the shared cache for this provider. Fetches a token eagerly, since librdkafka would hide the error."""
     if tuple(map(int, re.findall(r"\d+", str(confluent_kafka.__version__))[:2])) < (2, 13):
         # Older releases ask for a token only during a poll, and admin clients and idle clients never poll.
         raise UsageError("token_provider needs a newer Kafka client: pip install 'confluent-kafka>=2.13'")

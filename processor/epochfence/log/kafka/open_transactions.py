@@ -1,10 +1,7 @@
-"""Lists the open transactions on the topics, with their producers.
+"""Inspect a cluster's open transactions, quotas and API versions, for diagnostics.
 
-librdkafka's admin client cannot list them, so kafka-python does. It also asks for quotas and for the requests that the
-cluster knows. It gets the same addresses and security settings. If it does not know a setting, that is reported and no
-question is sent.
-
-A cluster hides transactional ids from clients without the right to see them. Their transactions seem to have no owner.
+librdkafka's admin client lacks these requests, so this module uses kafka-python with translated security settings.
+Kafka hides transactional ids that the client may not describe, so their transactions appear to have no owner.
 """
 
 import logging
@@ -44,31 +41,28 @@ class OpenTransaction(NamedTuple):
     producer_id: int
     start_offset: int
     transactional_id: str | None
-    """None if no coordinator knows the producer, or the right to see it is missing."""
+    """None if no coordinator knows the producer, or this client may not describe the id."""
     since_ms: int
     timeout_ms: int | None
     """None without a transactional id."""
     hanging: bool
-    """Whether its coordinator says that it has ended, or does not know it. Then no timeout will end it. False if
-    unknown."""
+    """True if the coordinator considers it finished or does not know it, so it never times out. False if unsure."""
     state: str = ""
-    """Its state at its coordinator, such as `CompleteCommit`. Empty without an id, or after a later transaction."""
+    """The coordinator's state, such as `CompleteCommit`. Empty without an id, or once a later transaction began."""
 
 
 class Quota(NamedTuple):
-    """A quota of the cluster."""
-
     entity: dict[str, str | None]
-    """`user`, `client-id` or `ip`, each with a name. None stands for all that have no quota of their own."""
+    """Maps `user`, `client-id` or `ip` to a name, or to None for the default quota."""
     limits: dict[str, float]
 
 
 class CannotAskError(Exception):
-    """The reason why transactions cannot be listed."""
+    """The cluster cannot be queried for its transactions."""
 
 
 def security_of(kafka: dict[str, Any]) -> dict[str, Any]:
-    """librdkafka's security settings in the form of kafka-python. Raises CannotAskError for an unknown one."""
+    """Convert librdkafka security settings to kafka-python's. Raises CannotAskError for an unsupported one."""
     translated: dict[str, Any] = {}
     for name, value in kafka.items():
         if name in _KNOWN:
@@ -84,7 +78,6 @@ def security_of(kafka: dict[str, Any]) -> dict[str, Any]:
 
 
 def _tokens_of(settings: Settings) -> dict[str, Any]:
-    """The setting `token_provider` in the form of kafka-python."""
     if settings.token_provider is None:
         return {}
     from kafka.net.sasl.oauth import AbstractTokenProvider
@@ -95,7 +88,7 @@ def _tokens_of(settings: Settings) -> dict[str, Any]:
 
 
 class TransactionWitness:
-    """Lists open transactions. A context manager. Raises CannotAskError if the brokers do not answer."""
+    """Wraps a kafka-python admin client. Raises CannotAskError if the brokers do not respond."""
 
     def __init__(self, settings: Settings, bootstrap: str) -> None:
         # This import takes a tenth of a second, so only programs that need it pay for it.
@@ -127,10 +120,7 @@ class TransactionWitness:
             self._admin.close()
 
     def open_on(self, places: Iterable[TopicPartition]) -> list[OpenTransaction]:
-        """The transactions that are now open on these partitions.
-
-        Raises AccessError if even the transactions of the processors are hidden.
-        """
+        """Return the transactions open on these partitions. Raises AccessError if the processors' ids are hidden."""
         asked = [self._kafka.TopicPartition(place.topic, place.partition) for place in places]
         try:
             producers = self._admin.describe_producers(asked)
@@ -148,15 +138,16 @@ class TransactionWitness:
             named = self._transactional_ids({producer.producer_id for _, producer in open_producers})
             wanted = {named[producer.producer_id] for _, producer in open_producers if producer.producer_id in named}
             described = self._admin.describe_transactions(wanted) if wanted else {}
+            # Access to a random id implies a wildcard ACL.
             sees_all = self._may_see(f"{uuid.uuid4()}")
         except (self._error, OSError) as error:
             raise CannotAskError(_short(error)) from None
         return [_open(place, producer, named, described, sees_all) for place, producer in open_producers]
 
     def oldest_producers(self, places: Iterable[tuple[str, int]]) -> dict[tuple[str, int], tuple[int, str]]:
-        """(topic, partition) -> the producer id and the transactional id of its oldest open transaction.
+        """Map each (topic, partition) to the (producer id, transactional id) of its oldest open transaction.
 
-        The first needs READ on the topic. The second is empty without DESCRIBE on it.
+        Requires READ on the topic. The transactional id is empty if this client may not describe it.
         """
         try:
             states = self._admin.describe_producers([self._kafka.TopicPartition(*place) for place in places])
@@ -179,7 +170,7 @@ class TransactionWitness:
         return {listed.producer_id: listed.transactional_id for of_broker in by_broker.values() for listed in of_broker}
 
     def newest_requests(self, broker: int) -> dict[int, int]:
-        """The highest version of each request that a broker knows, by the request's key."""
+        """Return the broker's highest supported version for each API key."""
         try:
             known = self._admin.get_broker_version_data(broker).api_versions
         except (self._error, OSError) as error:
@@ -195,7 +186,7 @@ class TransactionWitness:
         return True
 
     def quotas(self) -> list[Quota]:
-        """The quotas, if the cluster shows them to this client. That needs DESCRIBE_CONFIGS on the cluster."""
+        """Return the client quotas, or an empty list on failure. Requires DESCRIBE_CONFIGS on the cluster."""
         from kafka.protocol.admin import DescribeClientQuotasRequest
 
         try:
@@ -212,7 +203,6 @@ class TransactionWitness:
         ]
 
     def _may_see(self, transactional_id: str) -> bool:
-        """Whether this client may see the transactional id."""
         try:
             self._admin.describe_transactions([transactional_id])
         except self._kafka.errors.TransactionalIdNotFoundError:
@@ -225,10 +215,7 @@ class TransactionWitness:
 def _open(
     place: Any, producer: Any, named: dict[int, str], described: dict[str, Any], sees_all: bool
 ) -> OpenTransaction:
-    """An open transaction, from what a partition says about its producer and a coordinator about its id.
-
-    `named`: producer id -> transactional id. `sees_all`: the cluster hides no transactional id from this client.
-    """
+    """Combine a partition's producer state with the coordinator's description of the transaction."""
     transactional_id = named.get(producer.producer_id)
     transaction = None
     if transactional_id is not None:

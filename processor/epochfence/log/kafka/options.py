@@ -1,8 +1,12 @@
-"""Every Kafka client option of this project with its reason. No other module sets options.
+"""The librdkafka configuration of every client in this project, with the reason for each option.
 
-There are three layers, and a later one wins: defaults for speed (`tuned`), the operator's properties from `[kafka]`
-(security, addresses, tuning), and properties that correctness depends on (`fixed`). If the operator sets one of the
-last, in any spelling, an error says so.
+Each config has three layers, and later ones win:
+
+1. `tuned`: performance defaults.
+2. The user's `[kafka]` settings: security, addresses and tuning.
+3. `fixed`: options that correctness depends on. Every builder raises UsageError if `[kafka]` sets a PROTECTED one.
+
+A *slot* is the stable name of a processor worker, used for static group membership and its transactional id.
 """
 
 import logging
@@ -20,8 +24,7 @@ from epochfence.settings import Settings
 
 Client = TypeVar("Client")
 
-# Without a logger librdkafka writes to standard error. With a NullHandler it is silent until the program sets up
-# logging. Then its lines go where all others go.
+# Without a logger, librdkafka writes to stderr. The NullHandler silences it until the application configures logging.
 LIBRDKAFKA_LOGGER = logging.getLogger("epochfence.librdkafka")
 LIBRDKAFKA_LOGGER.addHandler(logging.NullHandler())
 LIBRDKAFKA_LOGGER.addFilter(PrintableLines())
@@ -33,7 +36,7 @@ IDLE_MS = 20_000
 """A connection that was idle for this time is not used again. Load balancers commonly drop one after 30 s or more."""
 CONNECT_TIMEOUT_MS = 5_000
 REQUEST_TIMEOUT_MS = 10_000
-"""A frozen broker closes no connection. A client looks for the new leader only when its request has timed out."""
+"""A frozen broker keeps its connections open, so clients look for the new leader only after this timeout."""
 RACK = "client.rack"
 
 _BY_SETTING = "set {} instead"
@@ -79,12 +82,11 @@ PROTECTED: Mapping[str, str] = {
 
 
 def admin_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
-    """A client that makes and describes topics. Raises UsageError for a protected property in `[kafka]`."""
     return _merge(settings, bootstrap, tuned={**_QUICK_TO_FAIL, **_NO_IDLE_CONNECTIONS}, fixed={})
 
 
 def reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
-    """A consumer without a group, for recovery, the command line and the audit. It commits nothing."""
+    """Configure a standalone consumer that never commits, for recovery, the CLI and the audit."""
     fixed = {
         **_READ_COMMITTED,
         # librdkafka needs a name even without a group. No offset is ever committed under it.
@@ -94,7 +96,7 @@ def reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
 
 
 def group_offsets_config(settings: Settings, bootstrap: str, *, stable: bool) -> dict[str, Any]:
-    """A consumer that only asks for the offsets of the processors' group. `stable` waits for open transactions."""
+    """Configure a consumer that only fetches the processor group's offsets. `stable` waits for open transactions."""
     return {
         **reader_config(settings, bootstrap),
         "group.id": f"{settings.topic_prefix}processor",
@@ -103,10 +105,7 @@ def group_offsets_config(settings: Settings, bootstrap: str, *, stable: bool) ->
 
 
 def sharing_reader_config(settings: Settings, bootstrap: str, group: str) -> dict[str, Any]:
-    """A consumer that shares the partitions of a topic with others of its group, and keeps its positions elsewhere.
-
-    Raises UsageError for a protected property in `[kafka]`.
-    """
+    """Configure a consumer that shares partitions within a group, but stores its positions outside Kafka."""
     fixed = {
         **_READ_COMMITTED,
         "group.id": f"{settings.topic_prefix}view.{group}",
@@ -122,11 +121,11 @@ def sharing_reader_config(settings: Settings, bootstrap: str, group: str) -> dic
 
 
 def plain_consumer_config(settings: Settings, bootstrap: str, group_id: str) -> dict[str, Any]:
-    """A user's own consumer, which commits its offsets to its group. Raises the errors of `reader_config`."""
+    """Configure an application's own consumer, which commits offsets to its group."""
     fixed = {
         "group.id": group_id,
         "isolation.level": "read_committed",
-        # An automatic commit could pass decisions that still wait for their seal.
+        # Auto-commit could skip decisions that are still buffered, waiting for their checkpoint.
         "enable.auto.commit": False,
         "auto.offset.reset": "earliest",
         "check.crcs": True,
@@ -136,27 +135,24 @@ def plain_consumer_config(settings: Settings, bootstrap: str, group_id: str) -> 
 
 
 def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> dict[str, Any]:
-    """The consumer of one worker slot, a static member of the processors' group.
-
-    Raises UsageError for a protected property in `[kafka]`.
-    """
+    """Configure a worker's consumer, a static member of the processor group."""
     fixed = {
         **_READ_COMMITTED,
         "group.id": f"{settings.topic_prefix}processor",
         # After a restart a static member gets its partitions back without a rebalance. A second process with this slot
         # is fenced.
         "group.instance.id": slot,
-        # The newer protocol (KIP-848) noticed a dead member late. Of two members with one instance id it fences the new
-        # one.
+        # The KIP-848 protocol is slow to detect dead members, and fences the newer of two with the same instance id.
         "group.protocol": "classic",
-        # One task needs partition p of all four inputs. `range` keeps them together (engine/kafka/ownership.py).
+        # A worker needs the same partition of all four input topics, which `range` keeps together
+        # (engine/kafka/ownership.py).
         "partition.assignment.strategy": "range",
         "session.timeout.ms": settings.session_timeout_ms,
-        # A worker learns only by a heartbeat that another has left, and the moved partitions wait until then. While
-        # librdkafka has nothing else to do, it sends one every 500 ms at most.
+        # Workers learn of a rebalance only through heartbeats, so this bounds failover time. An idle librdkafka sends
+        # at most one every 500 ms.
         "heartbeat.interval.ms": 250,
-        # A start may load a large table between two polls, or wait for the open transaction of a stopped process.
-        # Heartbeats continue without polls, and the transaction timeout ends a transaction that hangs.
+        # Between two polls, recovery may load a large table or wait for a dead process's open transaction. A long
+        # interval is safe: heartbeats continue without polls, and a hung transaction times out.
         "max.poll.interval.ms": max(900_000, settings.session_timeout_ms, 2 * settings.transaction_timeout_ms),
     }
     return _own_consumer_config(settings, bootstrap, tuned=_SHORT_READ_AHEAD, fixed=fixed)
@@ -165,9 +161,9 @@ def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> 
 def processor_producer_config(
     settings: Settings, bootstrap: str, slot: str, topic_limit_bytes: int | None = None
 ) -> dict[str, Any]:
-    """The transactional producer of one worker slot. Raises UsageError for a protected property in `[kafka]`.
+    """Configure a worker's transactional producer.
 
-    `topic_limit_bytes` is the smallest max.message.bytes of its topics, if that is known.
+    `topic_limit_bytes` is the smallest max.message.bytes of its topics, if known.
     """
     tuned = {
         # A failed record also fails the commit, so no report for each record is needed.
@@ -177,12 +173,11 @@ def processor_producer_config(
         # A topic's limit is for a whole batch, and librdkafka does not split one that the broker refuses.
         "batch.size": min(1_000_000, (topic_limit_bytes or needed_message_bytes(settings.max_body_bytes)) * 7 // 8),
         "compression.type": "lz4",
-        # When a transaction begins, the coordinator is often still writing the markers of the last one, and answers
-        # "try again". With the default of 100 ms this wait was most of the latency (p90 of send_offsets 108 ms; with 5
-        # ms it was 13 ms). The wait doubles with each retry.
+        # A new transaction often has to retry while the coordinator writes the previous one's markers. The default
+        # backoff of 100 ms would dominate latency (p90 of send_offsets: 108 ms, against 13 ms with a 5 ms backoff). The
+        # backoff doubles on each retry.
         "retry.backoff.ms": 1,
-        # A transaction waits in memory until it is delivered. If this queue is full, produce() fails and the task
-        # polls.
+        # Room for a transaction's undelivered records. When it is full, produce() fails and the worker polls.
         "queue.buffering.max.messages": 500_000,
         "queue.buffering.max.kbytes": 262_144,
     }
@@ -202,7 +197,7 @@ def processor_producer_config(
 
 
 def sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
-    """An idempotent producer for events and schemas. Raises UsageError for a protected property in `[kafka]`."""
+    """Configure an idempotent producer for events and schemas."""
     tuned = {
         **_QUICK_TO_FAIL,
         **_NO_IDLE_CONNECTIONS,
@@ -224,18 +219,18 @@ def sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
 
 
 def decision_publisher_config(settings: Settings, bootstrap: str, batch_bytes: int) -> dict[str, Any]:
-    """The producer of published decisions. Raises the errors of `sender_config`.
+    """Configure the producer of `epochfence publish --decisions`.
 
-    A start continues after the last record of each partition, so no record may follow one that has failed. The caller
-    flushes before it has queued more than `batch_bytes`.
+    After a restart it resumes from each partition's last record, so nothing may be written after a failed record. The
+    caller must flush before queuing more than `batch_bytes`.
     """
     return {
         **sender_config(settings, bootstrap),
         "enable.gapless.guarantee": True,
-        # That guarantee does not cover a record that times out. So none does, and the caller limits its own wait.
+        # The gapless guarantee does not cover timeouts, so disable them. The caller enforces its own deadline.
         **dict.fromkeys(("delivery.timeout.ms", "message.timeout.ms"), 0),
-        # A broker may accept any sequence number from a producer that it does not know. So each flush makes one batch
-        # for each partition, which is stored whole or not at all. A flush does not linger.
+        # A broker may accept any sequence number from an unknown producer. So linger until the explicit flush, which
+        # then sends one atomic batch per partition.
         **dict.fromkeys(("linger.ms", "queue.buffering.max.ms"), 60_000),
         "batch.size": batch_bytes,
         "batch.num.messages": 100_000,
@@ -244,7 +239,7 @@ def decision_publisher_config(settings: Settings, bootstrap: str, batch_bytes: i
 
 
 def import_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
-    """The producer of an import, which also writes decisions. Raises the errors of `sender_config`."""
+    """Configure the producer of `epochfence import`, which writes both events and decisions."""
     return {
         **sender_config(settings, bootstrap),
         "message.max.bytes": OUTPUT_MESSAGE_MAX_BYTES,
@@ -254,7 +249,7 @@ def import_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
 
 
 def import_gap_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
-    """The producer with which an import repeats senders' transactions. Raises the errors of `sender_config`."""
+    """Configure the producer with which an import reproduces the offset gaps of senders' transactions."""
     return {
         **sender_config(settings, bootstrap),
         "message.max.bytes": OUTPUT_MESSAGE_MAX_BYTES,
@@ -265,30 +260,26 @@ def import_gap_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
 
 
 def waiting_sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
-    """An idempotent producer of a client that waits for the decision about each event.
-
-    Raises UsageError for a protected property in `[kafka]`.
-    """
+    """Configure a sender that does not linger, for clients that wait for each event's decision."""
     # Events that are sent at the same moment still share a batch, because the queue is emptied at once.
     return {**sender_config(settings, bootstrap), "linger.ms": settings.kafka.get("linger.ms", 0)}
 
 
 def lookup_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
-    """A reader for single records. Raises the errors of `reader_config`."""
+    """Configure a reader with minimal prefetch, for single records."""
     return {**reader_config(settings, bootstrap), "queued.min.messages": 1, "fetch.message.max.bytes": 65_536}
 
 
 _sound: set[int] = set()
-"""Hashes of the configurations that have opened a client in this process."""
 
 
 def open_client(kind: Callable[[dict[str, Any]], Client], config: dict[str, Any]) -> Client:
-    """Open a client of confluent_kafka.
+    """Create a confluent_kafka client.
 
-    Raises UsageError if librdkafka refuses a property. If the machine lacks memory, threads or files, or if the same
-    configuration has worked before, the settings are right, so it raises ClusterError and a later try can work.
+    Raises UsageError if librdkafka rejects the config. Raises the retriable ClusterError instead if the machine is out
+    of memory, threads or files, or if the same config has worked before in this process.
     """
-    # Without the logger and the callbacks, which are other objects each time.
+    # Leave out the logger and callbacks, whose identity differs between calls.
     plain = [(name, str(value)) for name, value in config.items() if name != "logger" and not callable(value)]
     known = hash(tuple(sorted(plain)))
     try:
@@ -310,14 +301,14 @@ def open_client(kind: Callable[[dict[str, Any]], Client], config: dict[str, Any]
 
 
 _QUICK_TO_FAIL = {
-    # The defaults are 30 s to connect and 60 s for an answer, too long for a frozen broker or a user at a terminal.
+    # The defaults (30 s to connect, 60 s per request) are too long with a frozen broker or an interactive user.
     "socket.connection.setup.timeout.ms": CONNECT_TIMEOUT_MS,
     "socket.timeout.ms": REQUEST_TIMEOUT_MS,
 }
 
 _NO_IDLE_CONNECTIONS = {
-    # A load balancer or a firewall may forget an idle connection and tell neither side. The next request would wait for
-    # its timeout. Members of a group do not get this option, because a rebalance may take longer without any traffic.
+    # Load balancers and firewalls may silently drop idle connections, making the next request time out. Not used for
+    # group members, whose connections can be idle for longer during a rebalance.
     "connections.max.idle.ms": IDLE_MS,
 }
 
@@ -329,7 +320,7 @@ _READ_COMMITTED = {
     "enable.auto.offset.store": False,
     # A missing offset means lost input. Stop with an error instead of a jump to the end.
     "auto.offset.reset": "error",
-    # Only this event shows the end for certain, because control records also take offsets.
+    # The EOF event is the only reliable sign of the end, because transaction markers also use offsets.
     "enable.partition.eof": True,
     # Without this check a damaged batch could decode into other records.
     "check.crcs": True,
@@ -341,8 +332,8 @@ _BOUNDED_FETCH = {
     # Limits librdkafka's memory for records that it reads ahead: 64 MiB in all.
     "queued.max.messages.kbytes": 65_536,
     "queued.min.messages": 50_000,
-    # Each partition gets a share, so that a long one does not block the other three inputs of the merge. A larger
-    # record still arrives, because the broker sends at least one.
+    # Cap each partition's share, so that one backlog cannot starve the other three input topics. A larger record still
+    # arrives, because the broker always sends at least one.
     "fetch.message.max.bytes": 1 * MEBIBYTE,
     "fetch.max.bytes": 16 * MEBIBYTE,
     # With the default, fetching pauses for 1 s each time this memory is full.
@@ -352,8 +343,8 @@ _BOUNDED_FETCH = {
 }
 
 _SHORT_READ_AHEAD = {
-    # The merges hold the waiting records, so librdkafka need not. Its limit in bytes counts only values, and a small
-    # record takes ten times as much memory. So this limits the number of records for each partition.
+    # The processor buffers input itself, so librdkafka needs little prefetch. Limit it by record count: the byte limit
+    # counts only values, and a small record uses ten times its size in memory.
     "queued.min.messages": 2_000,
     # This counts compressed bytes. A batch may be ten times larger when it is unpacked.
     "fetch.message.max.bytes": 256 << 10,
@@ -371,11 +362,11 @@ _ACKNOWLEDGED_BY_ALL = {
 
 
 def _consumer_defaults(settings: Settings) -> dict[str, Any]:
-    """The timeouts and fetch sizes of all consumers. JoinGroup, SyncGroup and heartbeats have their own timeouts."""
+    """Return the default timeouts and fetch sizes. JoinGroup, SyncGroup and heartbeats have their own timeouts."""
     defaults = {**_QUICK_TO_FAIL, **_BOUNDED_FETCH}
     fetch_wait_ms = str(settings.kafka.get("fetch.wait.max.ms", ""))
     if fetch_wait_ms.isdecimal():
-        # Other requests queue behind a fetch that waits at the broker. librdkafka asks for a second more, up to 300 s.
+        # Other requests queue behind a long-polling fetch. librdkafka wants a timeout 1 s longer, and at most 300 s.
         defaults["socket.timeout.ms"] = max(REQUEST_TIMEOUT_MS, min(int(fetch_wait_ms) + 1_000, 300_000))
     return defaults
 
@@ -383,15 +374,14 @@ def _consumer_defaults(settings: Settings) -> dict[str, Any]:
 def _own_consumer_config(
     settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: dict[str, Any]
 ) -> dict[str, Any]:
-    """A consumer of this project, which reads from leaders. Raises UsageError."""
+    """Build a consumer config that always reads from partition leaders."""
     config = _merge(settings, bootstrap, tuned={**_consumer_defaults(settings), **tuned}, fixed=fixed)
-    # With a rack it may be sent to a follower. If that one lags or freezes, it reports an end that is long past.
+    # client.rack enables follower fetching, and a lagging or frozen follower would report a stale end offset.
     config.pop(RACK, None)
     return config
 
 
 def _merge(settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: dict[str, Any]) -> dict[str, Any]:
-    """A client's options. The user's `[kafka]` overrides `tuned`, and `fixed` overrides both. Raises UsageError."""
     for name, value in settings.kafka.items():
         if name in PROTECTED and (name, value) != ("bootstrap.servers", bootstrap):
             raise UsageError(f"[kafka] must not set {name}: {PROTECTED[name]}")
@@ -401,7 +391,7 @@ def _merge(settings: Settings, bootstrap: str, *, tuned: dict[str, Any], fixed: 
             raise UsageError(f"token_provider needs sasl.mechanism OAUTHBEARER, but [kafka] names {mechanism}")
         tokens = {"sasl.mechanism": mechanism, "oauth_cb": token_provider(settings.token_provider)}
         tuned = {**tuned, "security.protocol": "SASL_SSL", **tokens}
-    # A consumer would log a warning about a property of producers.
+    # Drop producer-only compression options for consumers, which would log a warning about them.
     theirs = {
         name: value
         for name, value in settings.kafka.items()

@@ -1,13 +1,13 @@
-"""The pinned partition count of a log. Keys are hashed with it, whatever the topics have today.
+"""Determine a log's *pinned* partition count, which routes keys even if partitions are added later.
 
-The first source that has a count decides:
+The first available source wins:
 
-1. A checkpoint in `decisions`. Every release has written the count there.
-2. The pin in `schemas`. It covers a log without decisions, and a user who may not read them.
-3. The topic with the fewest partitions. Kafka never removes a partition.
+1. A checkpoint in `decisions`. Every release writes the count there.
+2. The *pin record* in `schemas`, for an empty log or a client that may not read decisions.
+3. The smallest topic, since Kafka never removes partitions.
 
-The pin is an Avro schema under its fingerprint, because programs parse every record of `schemas` as one. Its name has
-the id of `decisions`, so a copy of the record says nothing about another log.
+The pin record is a dummy Avro schema, because readers parse every record in `schemas` as one. Its name includes the
+topic id of `decisions`, so it has no effect when copied to another log.
 """
 
 import json
@@ -37,14 +37,14 @@ _READ_TIMEOUT_S = 30.0
 
 
 def pin_record(decisions: TopicDescription, count: int) -> tuple[str, str]:
-    """The key and the value of the pin. The key does not depend on the count."""
+    """Return the pin record's (key, value). The key does not depend on the count."""
     name = f"PartitionCount_{str(decisions.topic_id).encode().hex()}"
     text = json.dumps({"type": "record", "name": name, "namespace": "epochfence", "fields": [], "partitions": count})
     return schema_key(text), text
 
 
 class PinnedCount:
-    """Finds the count of the log with this topic `decisions`. Raises ClusterError if the cluster does not answer."""
+    """Resolves the count for one log. The constructor queries the cluster and may raise ClusterError."""
 
     def __init__(self, admin: AdminClient, reader_config: Mapping[str, Any], decisions: TopicDescription) -> None:
         self._admin = admin
@@ -54,7 +54,7 @@ class PinnedCount:
         ends = list_offsets(f"ask for the offsets of {decisions.name}", admin, asked, IsolationLevel.READ_COMMITTED)
         self._stable_ends = {place.partition: end for place, end in ends.items() if end > 0}
         self.checkpoint = self._find_checkpoint()
-        """A recent checkpoint of the lowest partition that has one. None also if this user may not read it."""
+        """A recent checkpoint from the first partition that has one. None if there is none or access is denied."""
 
     @property
     def is_new_log(self) -> bool:
@@ -62,13 +62,13 @@ class PinnedCount:
         return not self._stable_ends
 
     def count(self, other_topics: Iterable[int] = ()) -> int:
-        """The pinned count. `other_topics` has the present counts of the log's other topics, as far as known."""
+        """Return the pinned count. The other topics' current partition counts are used only as a last resort."""
         if self.checkpoint is not None:
             return self.checkpoint.partition_count
         return self.read_pin() or min([len(self._decisions.partitions), *other_topics])
 
     def read_pin(self) -> int | None:
-        """The count in `schemas`. None if there is none, or if this user may not read it."""
+        """Return the pin record's count, or None if there is no such record or access is denied."""
         topic = self._decisions.name.removesuffix(DECISIONS) + SCHEMAS
         described = self._admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)[topic]
         if failed_with(described, KafkaError.UNKNOWN_TOPIC_OR_PART):
@@ -87,7 +87,7 @@ class PinnedCount:
         raise LogError(f"{topic}: the record {key} must have the log's partition count, and is damaged: delete it")
 
     def lacks_commit_markers(self) -> bool:
-        """Whether each partition of `decisions` ends with a record. A processor leaves a transaction's marker there."""
+        """Return whether all non-empty partitions end in a data record, which suggests a mirrored copy."""
         deadline_s = time.monotonic() + _READ_TIMEOUT_S
         try:
             for number, end in self._stable_ends.items():
@@ -113,7 +113,7 @@ class PinnedCount:
         return None
 
     def _checkpoint_before(self, history: KafkaHistory, end: int) -> Checkpoint | None:
-        """Void checkpoints have the right count too, so this needs no seal."""
+        """Search backward for any checkpoint. Even one from a superseded transaction has the right count."""
         topic = self._decisions.name
         decoder = OutputDecoder(NoLookup())
         earliest = history.bounds(topic).earliest
@@ -122,7 +122,8 @@ class PinnedCount:
                 try:
                     checkpoint = decoder.glance(record.value).checkpoint
                 except DecodeError:
-                    return None  # damage, or a newer release, which has also written the pin
+                    # Corrupt, or from a newer release, which will also have written the pin record.
+                    return None
                 if checkpoint is not None and checkpoint.partition_count > 0:
                     return checkpoint
         return None

@@ -1,4 +1,13 @@
-"""Finds single records in a long log without reading all records before them."""
+"""Random access to decisions and tool calls in a long Kafka log.
+
+Kafka has no index by key, so the searches rely on these orderings:
+
+- `seq` numbers a partition's decisions without gaps. Offsets grow faster, because transaction markers use them too.
+- A call's *incarnation* is the offset of the ToolCall event that opened it, and ToolCalls are decided in offset order.
+
+A decision is valid only once *sealed* by the checkpoint that ends its transaction. An invalid (*void*) decision can
+have the same `seq` as a later, valid one (docs/protocol.md, "The seal").
+"""
 
 import threading
 import time
@@ -35,14 +44,14 @@ _SCAN_S = 5.0
 _SNAPSHOT_S = 20.0
 _LAST_OFFSETS = 4_000
 _READ_ON = 60
-"""Reading so many decisions takes less time than another guess."""
+"""Scanning this many decisions is cheaper than another seek."""
 _PLACES = 2_000
 _NEAR = 1_000
-"""The number of records before a decision that are searched first for the opening of its call."""
+"""The longest gap to scan between requested decisions, and the first step back when searching for a call's opening."""
 _READ_AHEAD = 500
 _KEPT_AHEAD = 2_000
 _AHEAD_BYTES = 4_096
-"""A larger ToolCall is not kept, so those that were read ahead take at most 8 MB."""
+"""Bounds the prefetch cache at 8 MB."""
 
 
 class _SeqAtOffset(NamedTuple):
@@ -51,14 +60,14 @@ class _SeqAtOffset(NamedTuple):
 
 
 class _DecidedUpTo(NamedTuple):
-    """The offset of a decision, and the offset of the first ToolCall that was not decided by then."""
+    """A decision's offset, and the offset of the first ToolCall still undecided at that point."""
 
     offset: int
     tool_calls: int
 
 
 class PointLookup:
-    """Finds single records of `decisions` and `tool-calls`. Threads may share it; one waits for another."""
+    """Finds single records in `decisions` and `tool-calls`. Thread-safe; searches run one at a time."""
 
     def __init__(
         self,
@@ -78,26 +87,21 @@ class PointLookup:
         self._readers: dict[str, CommittedReader] = {}
         """One reader for each topic."""
         self._places: defaultdict[int, list[_SeqAtOffset]] = defaultdict(list)
-        """The places that earlier searches have found in each partition, in their order."""
+        """Per partition, the sorted (seq, offset) pairs seen in earlier searches."""
         self._tool_calls_ahead: BoundedDict[tuple[int, int], CommittedRecord] = BoundedDict(_KEPT_AHEAD)
-        """(partition, offset) -> a record that came with the fetch of an earlier one."""
+        """Keyed by (partition, offset)."""
         self._decoder = OutputDecoder(lookup)
         self._tool_calls = EventDecoder("tool-calls", lookup)
 
     def close(self) -> None:
-        """Close the consumers, if there are any."""
         with self._lock:
             for reader in self._readers.values():
                 reader.consumer.close()
 
     def decision(self, partition: int, seq: int) -> CommittedDecision:
-        """The decision with this `seq`.
+        """Find the decision with this `seq` by interpolation search between known (seq, offset) anchors.
 
-        `seq` has no gaps, but offsets have, because each transaction takes one for its marker. So this guesses the
-        offset from two places with a known `seq`, and repeats it between closer places, until one is shortly before the
-        decision. Later searches begin with these places. The worst case is a binary search.
-
-        Raises ClusterError if the cluster does not answer within 10 s, LogError if there is no such decision.
+        Raises LogError if there is none, and ClusterError if the cluster does not respond within 10 s.
         """
         topic = self._facts.decisions_topic
         with self._lock:
@@ -110,6 +114,8 @@ class PointLookup:
             for tries in count():
                 if low >= high:
                     break
+                # Aim slightly early, since scans only go forward. Bisect on every other attempt to bound the worst
+                # case.
                 guess = _guess(seq - _READ_ON // 4, before, after, low, high, halve=tries > 0 and tries % 2 == 0)
                 with closing(self._records(topic, partition, guess)) as records:
                     first = next(records, None)
@@ -132,7 +138,7 @@ class PointLookup:
         raise LogError(f"{topic}[{partition}] {missing}. `epochfence audit verify` shows more")
 
     def decisions(self, partition: int, seqs: list[int]) -> list[CommittedDecision]:
-        """The decisions with these ascending `seq`. Neighbours share one read. Raises as `decision`."""
+        """Like `fetch_decision`, for ascending `seqs`. Nearby decisions share one read."""
         found: list[CommittedDecision] = []
         while len(found) < len(seqs):
             found.append(self.decision(partition, seqs[len(found)]))
@@ -141,7 +147,7 @@ class PointLookup:
         return found
 
     def _neighbours(self, known: CommittedDecision, seqs: list[int]) -> Iterator[CommittedDecision]:
-        """Read on from a decision, and yield those with these `seq`, as long as the next one is near."""
+        """Scan forward from `origin` and yield the requested decisions, until the next one is too far ahead."""
         reached = known.decision.seq
         with closing(self._sealed_records(known.partition, known.offset)) as records:
             numbered = enumerate(records, reached)
@@ -156,7 +162,7 @@ class PointLookup:
                 reached = seq
 
     def newest_snapshot(self, partition: int, start: int = 0) -> FoundSnapshot | None:
-        """The partition's newest snapshot from the offset `start` on, or None. Raises ClusterError."""
+        """Return the newest snapshot (index of unfinished calls) at or after offset `start`, or None."""
         topic = self._facts.decisions_topic
         with self._lock:
             until_s = time.monotonic() + _SNAPSHOT_S
@@ -172,7 +178,7 @@ class PointLookup:
                 return None
 
     def open_work(self, partition: int, start: int, tool_prefix: str) -> OpenWork | None:
-        """The work in the newest snapshot from the offset `start` on. None if the reader must read all from there."""
+        """Fetch the decisions that the newest snapshot lists. None means that the caller must scan from `start`."""
         topic = self._facts.decisions_topic
         found = self.newest_snapshot(partition, start)
         if found is None:
@@ -187,10 +193,7 @@ class PointLookup:
         return KafkaHistory(partition, self._admin, self._config).bounds(self._facts.decisions_topic)
 
     def _read_on(self, records: Iterator[CommittedRecord], seq: int) -> CommittedDecision | None:
-        """Read up to the decision with this `seq` that counts. None if no checkpoint seals it.
-
-        An earlier, void decision may have the same seq (protocol, *The seal*).
-        """
+        """Return the sealed decision with this `seq` among `records`, or None."""
         for record in only_sealed(records, self._decoder):
             try:
                 reached = self._decoder.glance(record.value).seq
@@ -203,12 +206,11 @@ class PointLookup:
         return None
 
     def _sealed_records(self, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
-        """The decisions that count, from an offset to the end."""
         with closing(self._records(self._facts.decisions_topic, partition, offset)) as records:
             yield from only_sealed(records, self._decoder)
 
     def tool_call(self, partition: int, offset: int) -> ToolCall:
-        """The ToolCall at an offset. Raises LogError if there is none, and ClusterError like `decision`."""
+        """Return the ToolCall at this offset. Raises LogError if there is none, and ClusterError on timeout."""
         topic = self._facts.input_topics[INPUT_TOPICS.index("tool-calls")]
         with self._lock:
             record = self._tool_calls_ahead.pop((partition, offset), None)
@@ -222,7 +224,7 @@ class PointLookup:
         return event
 
     def _fetch_tool_calls(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:
-        """As `_first`. It keeps the rest of the fetch, because the calls of an outage are undone together."""
+        """Like `_read_first`, but cache the following records: after an outage, adjacent calls are undone together."""
         with closing(self._records(topic, partition, offset)) as records:
             first = next(records, None)
             if first is not None:
@@ -232,9 +234,9 @@ class PointLookup:
         return first
 
     def before(self, later: CommittedDecision, enough: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
-        """The decisions about the same call before `later`: from the opening, up to the first that is `enough`.
+        """Return the same call's decisions before `later`, oldest first.
 
-        This finds the opening by guesses, and then reads for at most 5 s. After that it raises ClusterError.
+        Stops after the first one that satisfies `stop_at`. Raises ClusterError if the scan exceeds 5 s.
         """
         topic = self._facts.decisions_topic
         key = later.decision.call_id.encode()
@@ -256,7 +258,10 @@ class PointLookup:
         return before
 
     def near(self, later: CommittedDecision, back: int) -> list[CommittedDecision]:
-        """The decisions with the call_id of `later` among about `back` decisions before it, up to NEARBY_BYTES."""
+        """Return the decisions with the same call id within about `distance` decisions before `later`.
+
+        The result is limited to the newest NEARBY_MAX_BYTES.
+        """
         topic = self._facts.decisions_topic
         key = later.decision.call_id.encode()
         with self._lock:
@@ -267,7 +272,7 @@ class PointLookup:
         return [decision_of(topic, record, self._decoder) for record in before]
 
     def last_before(self, partition: int, offset: int) -> list[CommittedRecord]:
-        """The last few thousand decisions before an offset, in one read. None of them if that takes too long."""
+        """Return the last few thousand decisions before `offset`, or an empty list on timeout."""
         until_s = time.monotonic() + _SCAN_S
         newest: deque[CommittedRecord] = deque()
         size = 0
@@ -284,18 +289,14 @@ class PointLookup:
         return list(newest)
 
     def _opening(self, later: CommittedDecision) -> int:
-        """An offset before the decision that opened the call, with no other decision on a ToolCall between them.
-
-        The incarnation of a call is the offset of its ToolCall, and ToolCalls are decided in the order of their
-        offsets.
-        """
+        """Return an offset at or before the decision that opened the call, and after the previous ToolCall's."""
         incarnation = later.decision.incarnation
         assert incarnation is not None, "a call that was opened has one"
         low = self._bounds(later.partition).earliest
         high = later.offset
         step = _NEAR
         while low < high:
-            # Most calls are young. So go back in growing steps first, and then search by halves.
+            # Most calls are recent, so step back exponentially first. After overshooting, `step` is 0: bisect.
             guess = max(low, high - step) if step else (low + high) // 2
             progress = self._first_progress(later.partition, guess, later.offset)
             if progress is None or progress.tool_calls > incarnation:
@@ -307,7 +308,7 @@ class PointLookup:
         return low
 
     def _first_progress(self, partition: int, offset: int, end: int) -> _DecidedUpTo | None:
-        """The first decision from here on that shows how far ToolCalls are decided, or None."""
+        """Return the processor's position in `tool-calls`, from the first decision in [offset, end) that shows it."""
         topic = self._facts.decisions_topic
         tool_calls = self._facts.input_topics[INPUT_TOPICS.index("tool-calls")]
         with closing(self._records(topic, partition, offset)) as records:
@@ -323,7 +324,7 @@ class PointLookup:
         return None
 
     def newest_checkpoint(self, partition: int) -> Checkpoint | None:
-        """The newest checkpoint of a partition, or None if it has no decision."""
+        """Return the partition's newest checkpoint, or None if it has no decisions."""
         topic = self._facts.decisions_topic
         with self._lock:
             bounds = self._bounds(partition)
@@ -340,12 +341,11 @@ class PointLookup:
                 back *= 8
 
     def _first(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:
-        """The first committed record at an offset or after it, or None."""
         with closing(self._records(topic, partition, offset)) as records:
             return next(records, None)
 
     def _records(self, topic: str, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
-        """The committed records from an offset to the end. Raises ClusterError if none arrives for 10 s."""
+        """Yield the committed records from `offset` to the end. Raises ClusterError if none arrives for 10 s."""
         reader = self._readers.get(topic)
         if reader is None:
             reader = self._readers[topic] = CommittedReader(self._config, topic)
@@ -364,12 +364,13 @@ class PointLookup:
 
 
 def _around(places: list[_SeqAtOffset], seq: int, low: int, high: int) -> tuple[_SeqAtOffset, _SeqAtOffset | None]:
-    """The nearest known places at or before a seq, and after it."""
+    """Return the nearest anchors at or before `seq` and after it. The first defaults to the start of the log."""
     at = bisect_right(places, seq, key=attrgetter("seq"))
     before = _SeqAtOffset(0, min(low - 1, 0))
     if at and low <= places[at - 1].offset < high:
         before = places[at - 1]
-    is_after = at < len(places) and before.offset < places[at].offset < high  # a void decision may be out of order
+    # Check the offset too, since an anchor from a void decision may be out of order.
+    is_after = at < len(places) and before.offset < places[at].offset < high
     return before, places[at] if is_after else None
 
 
@@ -380,7 +381,7 @@ def _remember(places: list[_SeqAtOffset], place: _SeqAtOffset) -> None:
 
 
 def _guess(seq: int, before: _SeqAtOffset, after: _SeqAtOffset | None, low: int, high: int, *, halve: bool) -> int:
-    """A guess for the offset of the decision, from `low` to before `high`."""
+    """Estimate the offset of `seq`, clamped to [low, high)."""
     if halve:
         return (low + high - 1) // 2
     if after is None:

@@ -1,14 +1,13 @@
-"""An idempotent producer that continues after a restart of the brokers and after fatal errors.
+"""An idempotent producer that survives broker restarts and fatal errors.
 
-A fatal error comes, for example, if the last right to write is taken away, because the cluster then gives no new
-producer id. librdkafka raises the error once, from poll() or flush(), where it may collide with another callback
-(SystemError). Afterwards the old producer reports its queued records as purged and accepts no more. It reports a record
-in flight only when the broker has answered.
+The underlying producer is replaced, and its unacknowledged records are sent again, in two cases:
 
-A new producer sends the unacknowledged records again in two cases: records were in flight at a fatal error and have no
-report, or librdkafka has forgotten every broker (reconnect.py). The log may then have an event twice. The second
-decision about it changes nothing. If no new producer can be opened, or if it has no room for all records, the next
-polls go on.
+- A fatal error left in-flight records without a delivery report. For example, a client that loses its last WRITE
+  permission is denied a new producer id. Records that were only queued are reported as purged.
+- librdkafka has lost track of all brokers (see reconnect.py).
+
+Resending can duplicate an event, which is harmless: the processor's second decision changes nothing. If the replacement
+cannot be opened or its queue fills up, later polls continue the work.
 """
 
 import threading
@@ -30,17 +29,15 @@ from epochfence.logger import Log
 log = Log()
 
 Delivered = Callable[[KafkaError | None, Message | None], None]
-"""Gets the error and the message of a record. There is no message if a new producer did not accept the record."""
+"""The message is None if a replacement producer rejected the record."""
 
 _LAST_REPORTS_S = 1.0
 _PRODUCER_ID_TIMER_S = 0.5
 _ASK_EVERY_S = 3.0
-"""A caller waits for the result, so this asks more often than a reader does."""
+"""Shorter than for consumers, because a caller is waiting for the delivery."""
 
 
 class _ProduceArguments(NamedTuple):
-    """The arguments of `produce`."""
-
     topic: str
     value: bytes
     key: bytes
@@ -49,8 +46,7 @@ class _ProduceArguments(NamedTuple):
 
 
 class EventProducer(ClientOwner):
-    """A producer that opens with the first record, because some clients write nothing. Threads may share it; only one
-    of them polls."""
+    """A producer that connects lazily, since some clients never write. Any thread may produce; only one may poll."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         super().__init__()
@@ -58,20 +54,18 @@ class EventProducer(ClientOwner):
         self._lock = threading.Lock()
         self._producer: Producer | None = None
         self._is_open = threading.Event()
-        """Set while there is a producer. The first event opens one."""
         self._pending: dict[int, _ProduceArguments] = {}
-        """Records without a result, in the order of sending."""
+        """Records awaiting a delivery report, by record id, in send order."""
         self._unsent: deque[_ProduceArguments] = deque()
-        """Records of an earlier producer that the present one has not accepted yet."""
+        """Records from a replaced producer that the current one has not accepted yet."""
         self._ended: tuple[Producer, str] | None = None
-        """A producer that was not replaced yet, and why it must be."""
+        """A failed producer and the reason, until the next poll replaces it."""
         self._is_new = False
-        """Whether an event has opened the producer, and nobody has waited for it yet."""
         self._count = 0
         self._ask_at_s = 0.0
 
     def __len__(self) -> int:
-        """The number of records without a result, and of results that wait for `poll`."""
+        """Return the number of records whose delivery callback has not run yet."""
         return len(self._pending) + len(self._unsent)
 
     def produce(self, topic: str, value: bytes, key: bytes, partition: int, on_delivery: Delivered) -> None:
@@ -105,7 +99,7 @@ class EventProducer(ClientOwner):
             record.on_delivery(error, message)
 
     def poll(self, timeout_s: float) -> None:
-        """Wait for results, and call `on_delivery` for each. After a ClusterError the next call retries."""
+        """Wait for delivery reports and run their callbacks. Safe to call again after a ClusterError."""
         if self._ended is not None:
             producer, why = self._ended
             self._replace(producer, open_client(Producer, self._config), why)
@@ -126,28 +120,32 @@ class EventProducer(ClientOwner):
             self.poll(0)
 
     def close(self) -> None:
-        """Close the connections. Records without a result get none."""
+        """Close the connections. The callbacks of pending records never run."""
         with self._lock:
             self._producer = self._ended = None
             self._is_open.clear()
 
     def _request_producer_id(self, timeout_s: float) -> float:
-        """Make a new producer ask for its id now. Returns what is left of the timeout.
+        """Make a new producer request its id now, and return the remaining timeout.
 
-        librdkafka asks after each metadata response, and else every 500 ms. At the first response it usually has no
-        broker to ask, because it has just closed the bootstrap connection. So this causes a second response.
+        librdkafka requests it after each metadata response, or else every 500 ms. At the first response it has usually
+        just closed the bootstrap connection and has no broker, so trigger a second one.
         """
         producer = self._producer
         if producer is None or not self._is_new or timeout_s <= 0:
             return timeout_s
         self._is_new = False
         deadline = time.monotonic() + timeout_s
-        with suppress(KafkaException):  # then the timer asks
+        # On failure, librdkafka's timer takes over.
+        with suppress(KafkaException):
             producer.list_topics(ANY_TOPIC, min(timeout_s, _PRODUCER_ID_TIMER_S))
         return max(0.0, deadline - time.monotonic())
 
     def _serve(self, serve: Callable[[Producer], int]) -> None:
-        """Poll or flush the producer. If it has failed for good, take its last reports and drop it."""
+        """Poll or flush. On a fatal error, collect the remaining delivery reports and drop the producer.
+
+        A fatal error is raised only once, and surfaces as SystemError if it collides with another callback.
+        """
         producer = self._producer
         if producer is None:
             return
@@ -167,7 +165,7 @@ class EventProducer(ClientOwner):
                 self._ended = producer, "it failed while records were in flight"
 
     def _replace_if_lost(self, producer: Producer) -> None:
-        """Replace the producer if it gets no answer and a new one does."""
+        """Replace the producer if it cannot reach the cluster but a new one can."""
         why = ""
         try:
             producer.list_topics(ANY_TOPIC, ASK_TIMEOUT_S)
@@ -184,7 +182,7 @@ class EventProducer(ClientOwner):
         self._replace(producer, another, f"it has lost the cluster: {why}")
 
     def _replace(self, producer: Producer, another: Producer, why: str) -> None:
-        """Let another producer send all records without a result, in their order."""
+        """Switch to `replacement` and resend all pending records in order."""
         with self._lock:
             self._unsent.extendleft(reversed(self._pending.values()))
             self._pending = {}
@@ -192,14 +190,14 @@ class EventProducer(ClientOwner):
             log.warning("a producer is replaced", why=why, pending=len(self._unsent))
             producer.purge()
             if self._producer is not None and self._producer is not producer:
-                self._producer.purge()  # an event has opened it after the fatal error
+                # `produce` opened this one after the fatal error. Its records are resent too.
+                self._producer.purge()
             self._producer = another
             self._ask_at_s = time.monotonic() + _ASK_EVERY_S
             self._is_open.set()
         self._send_rest()
 
     def _send_rest(self) -> None:
-        """Send records of an earlier producer, as far as the present one has room for them."""
         refused: list[tuple[_ProduceArguments, KafkaError]] = []
         with self._lock:
             while self._unsent and self._producer is not None:

@@ -1,7 +1,7 @@
-"""Waits until the brokers know of a change to topics, settings, ACLs or users.
+"""Wait for a change to topics, configs, ACLs or users to reach the brokers.
 
-The controller confirms a change before the brokers hear of it. Until then they answer with the old state. The change is
-stored in any case, so a wait that reaches its time limit raises no error.
+The controller acknowledges a change while brokers still serve the old state. The change is already durable, so these
+waits time out silently.
 """
 
 import time
@@ -17,7 +17,6 @@ _POLL_S = 0.05
 
 
 def wait_until_known(is_known: Callable[[], bool]) -> None:
-    """Ask until the answer is True, or until ANSWER_TIMEOUT_S have passed."""
     deadline = time.monotonic() + ANSWER_TIMEOUT_S
     while not is_known() and time.monotonic() < deadline:
         time.sleep(_POLL_S)

@@ -1,4 +1,7 @@
-"""Reads committed records. A start, an audit, the clients and a lookup all use this module."""
+"""Blocking `read_committed` Kafka readers, used by recovery, audits and clients.
+
+CommittedReader polls several partitions of one topic. KafkaHistory reads offset ranges of one partition of any topic.
+"""
 
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
@@ -34,22 +37,21 @@ log = Log()
 _BATCH: Final = 2_000
 _PATIENCE_S: Final = 0.1
 _HISTORY_BATCH: Final = 500
-"""The number of messages in a batch, chosen so that they fit into the CPU's cache."""
+"""Small enough for a batch to fit in the CPU cache."""
 _HISTORY_PATIENCE_S: Final = 0.05
 _SILENCE_S: Final = 15.0
-"""After this time without a record the log explains the wait. Usually a transaction is open."""
 _EARLIEST: Final[OffsetSpec] = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: Final[OffsetSpec] = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 _BUFFERED: Final = {"queued.min.messages": 20_000}
 _NEW_TUPLE: Final[Any] = tuple.__new__
-"""It makes a named tuple in a third of the time of its own constructor."""
+"""Builds a named tuple three times as fast as its constructor."""
 
 
 def raise_unless_passing(error: KafkaError, topic: str, partition: int | None, group: str = "") -> None:
-    """Raise the error for an error event of a consumer, unless it passes by itself. `group` is the consumer's group.
+    """Raise for a consumer error event, unless librdkafka recovers from it by itself.
 
-    Raises LogError if records are gone, AccessError if the topic may not be read, UsageError if the topic has been
-    missing for a minute, otherwise ClusterError.
+    Raises LogError if records were deleted, AccessError if access is denied, UsageError if the topic has been missing
+    for a minute, and otherwise ClusterError.
     """
     if passes_by_itself(error, partition, is_alone=not group):
         return
@@ -83,22 +85,18 @@ class CommittedReader:
         self._topic = topic
         self._group = group
         self.ends: dict[int, int] = {}
-        """The end offset of each partition that reached its end in the last `take`.
+        """The end offset of each partition that reported EOF in the last `poll_batch`.
 
-        A read_committed consumer reports the last stable offset as the end, so a transaction may be open after it.
-        Control records also take offsets, so the end may be higher than the last record's offset plus 1.
+        This is the last stable offset, so an open transaction may follow. Because of transaction markers, it can exceed
+        the last record's offset plus 1.
         """
 
     def begin(self, start: Mapping[int, int]) -> None:
-        """Read these partitions from now on, each from the given offset."""
         self.consumer.assign([TopicPartition(self._topic, number, offset) for number, offset in start.items()])
         self.ends = {}
 
     def take(self, most: int, patience_s: float) -> list[Message]:
-        """At most `most` of the records that have come. Waits `patience_s` for the first one.
-
-        Raises the errors of `raise_unless_passing`.
-        """
+        """Return the available records, waiting up to `timeout_s` for the first. Raises for non-transient errors."""
         self.ends = {}
         records = []
         for message in self.consumer.take(most, patience_s):
@@ -114,7 +112,7 @@ class CommittedReader:
         return records
 
     def fetch(self, most: int = _BATCH, patience_s: float = _PATIENCE_S) -> Fetched:
-        """The next records, and how far each partition was read."""
+        """Like `poll_batch`, but also report each partition's position."""
         records = [committed_record(message) for message in self.take(most, patience_s)]
         next_offsets = {record.partition: record.offset + 1 for record in records}
         at_end = {number for number, end in self.ends.items() if next_offsets.get(number, 0) <= end}
@@ -123,7 +121,6 @@ class CommittedReader:
 
 
 def committed_record(message: Message) -> CommittedRecord:
-    """The record in a message that is no error event."""
     number = message.partition()
     offset = message.offset()
     assert number is not None
@@ -138,11 +135,10 @@ def _offset_of(message: Message) -> int:
 
 
 class Stopped(Exception):  # noqa: N818 - a request to stop is not an error
-    """The process must stop while it reads."""
+    """A read was interrupted because its `stop` callback returned True."""
 
 
 def high_watermarks(admin: AdminClient, topics: Iterable[str], numbers: list[int]) -> dict[tuple[str, int], int]:
-    """The high watermark of each of these partitions of each topic."""
     return _offsets(admin, topics, numbers, _LATEST)
 
 
@@ -157,9 +153,10 @@ def _offsets(
 def last_records(
     admin: AdminClient, config: Mapping[str, Any], topic: str, numbers: list[int], stop: Callable[[], bool]
 ) -> dict[int, CommittedRecord]:
-    """The newest committed record of each partition that has one. This waits for open transactions.
+    """Return the newest committed record of each partition that has one, waiting for open transactions.
 
-    One consumer reads all partitions at once. Raises Stopped if `stop` returns True.
+    Reads all tails with one consumer, going further back where they hold no committed record. Raises Stopped if `stop`
+    returns True.
     """
     earliest = _offsets(admin, [topic], numbers, _EARLIEST)
     ends = high_watermarks(admin, [topic], numbers)
@@ -188,9 +185,9 @@ def last_records(
 
 
 class KafkaHistory:
-    """The records of partition `number` on a cluster. `stop` is called now and then; True ends a read with Stopped.
+    """The Kafka implementation of PartitionHistory. Reads poll `stop` and raise Stopped when it returns True.
 
-    With `readers`, the reader of each topic stays there for the next read, and the caller closes them.
+    If given, `readers` caches one reader per topic between reads, and the caller must close them.
     """
 
     def __init__(
@@ -210,18 +207,17 @@ class KafkaHistory:
         self._answer_timeout_s = answer_timeout_s
 
     def bounds(self, topic: str) -> Bounds:
-        """The first offset and the high watermark. A read_committed consumer would get the last stable offset
-        instead."""
+        """Return the earliest offset and the high watermark (not the last stable offset)."""
         return Bounds(self._offset(topic, _EARLIEST), self._offset(topic, _LATEST))
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
-        """The offset of the first record at this time or later, by the broker's index; otherwise the high watermark."""
+        """Return the first offset at or after this timestamp, or the high watermark if there is none."""
         latest = self._offset(topic, _LATEST)  # read first, so that records that arrive meanwhile are not lost
         found = self._offset(topic, OffsetSpec.for_timestamp(timestamp_ms))
         if found >= 0:
             return found
-        # The broker searches only the first file of the partition that has such a time. It finds nothing there if the
-        # file's records were deleted, and the file is not removed yet.
+        # The broker searches only the first segment that reaches this timestamp. It finds nothing if that segment's
+        # records were deleted but its file still exists, so check the first remaining record.
         earliest = self._offset(topic, _EARLIEST)
         first = None
         if earliest:
@@ -231,7 +227,7 @@ class KafkaHistory:
         return latest
 
     def stable_end(self, topic: str) -> int:
-        """The offset up to which `read` does not wait: Kafka's last stable offset."""
+        """Return the last stable offset, up to which `read` never waits."""
         return self._offset(topic, _LATEST, IsolationLevel.READ_COMMITTED)
 
     def _offset(self, topic: str, spec: OffsetSpec, level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED) -> int:
@@ -240,8 +236,9 @@ class KafkaHistory:
         return list_offsets(what, self._admin, {asked: spec}, level, self._answer_timeout_s)[asked]
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """The committed records from offset `start` to before `end`. This waits for open transactions there."""
-        is_decisions = topic.endswith("decisions")  # the headers of senders may be anything, and are not read
+        """Yield the committed records in [start, end), waiting for any open transactions in that range."""
+        # Ignore headers on other topics, where senders may set anything.
+        is_decisions = topic.endswith("decisions")
         with closing(self._batches(topic, start, end)) as batches:
             for messages in batches:
                 for message in messages:
@@ -253,16 +250,13 @@ class KafkaHistory:
                     yield record
 
     def read_rows(self, topic: str, start: int, end: int) -> Iterator[Rows]:
-        """Read the keys and values from `start` to before `end` in batches.
-
-        For millions of records this is faster than `read`, because it leaves out the offset and the time of each.
-        """
+        """Yield the keys and values in [start, end) in batches. Faster than `read` for millions of records."""
         with closing(self._batches(topic, start, end)) as batches:
             for messages in batches:
                 yield Rows(_offset_of(messages[0]), [(message.key() or b"", message.value()) for message in messages])
 
     def _batches(self, topic: str, start: int, end: int) -> Generator[list[Message], None, None]:
-        """The messages from offset `start` to before `end`. No batch is empty."""
+        """Yield the messages in [start, end) in non-empty batches."""
         if start >= end:
             return
         reader = (self._readers or {}).get(topic) or CommittedReader(self._config, topic)

@@ -1,9 +1,10 @@
-"""Kafka clients that continue after a restart of the brokers.
+"""Consumer and admin client wrappers that survive broker restarts.
 
-A broker that stops answers for some milliseconds that the cluster has no brokers. librdkafka 2.16 then forgets all of
-them, and some clients never look for one again (confluentinc/librdkafka#5301). Such a client gets no error and no
-record, like a client on a quiet topic. So this module asks the client a question. If it gets no answer, a new client
-asks the same. If the new one gets an answer, it replaces the old client.
+A broker that is shutting down briefly reports an empty cluster. librdkafka 2.16 then drops all known brokers, and some
+clients never reconnect (confluentinc/librdkafka#5301). They get neither errors nor records, just as on an idle topic.
+
+So an idle consumer is probed periodically, and replaced if the probe fails on it but succeeds on a new one. An admin
+client is replaced after any request that gets no response.
 """
 
 import threading
@@ -28,9 +29,9 @@ log = Log()
 _ASK_EVERY_S = 5.0
 ASK_TIMEOUT_S = 3.0
 _COMES_WITHIN_S = 10.0
-"""Existing records arrive within this time, even during an election of leaders."""
+"""Available records should arrive within this time, even during a leader election."""
 _UNANSWERED_S = 30.0
-"""The pause after a question that only a dead broker could answer. It holds the reader up for some seconds."""
+"""Probe less often while a leader is dead, since each failed probe blocks the reader for seconds."""
 _IDLE_S = 30.0
 """After this time without a request an admin client may have lost its connection."""
 
@@ -40,15 +41,14 @@ Rebalanced = Callable[["LastingConsumer", list[TopicPartition]], None]
 
 
 class Hearing:
-    """Checks whether a consumer still gets the records of its partitions."""
+    """Distinguishes a disconnected consumer from one that is merely idle."""
 
     _throttled_until_s = 0.0
-    """For the whole process, because its consumers share their quota."""
+    """Process-wide, because all consumers share one quota."""
 
     @staticmethod
     def throttled(event: ThrottleEvent) -> None:
-        """The `throttle_cb` of a consumer. A broker does not answer a throttled connection, but it answers a new one.
-        That would look like a lost consumer."""
+        """Suspend probes (`throttle_cb`). A throttled connection is muted while a new one works, just like a stall."""
         if event.throttle_time > 0:
             until_s = time.monotonic() + event.throttle_time + _COMES_WITHIN_S
             Hearing._throttled_until_s = max(Hearing._throttled_until_s, until_s)
@@ -56,25 +56,24 @@ class Hearing:
     def __init__(self) -> None:
         self._ask_at_s = time.monotonic() + _ASK_EVERY_S
         self._unread: dict[Place, int] = {}
-        """For each partition that had unread records at the last check, its position at that time."""
+        """The position of each partition that had unread records at the last check."""
 
     @property
     def is_due(self) -> bool:
-        """Whether it is time to call `lost`. Ask only if no record waits."""
+        """Whether it is time to call `detect_stall`. Check this only after an empty poll."""
         return time.monotonic() >= max(self._ask_at_s, Hearing._throttled_until_s)
 
     def lost(self, consumer: Consumer, positions: Mapping[Place, int], config: Mapping[str, Any]) -> str | None:
-        """Why the consumer gets no records any more, or None. `positions` says how far each partition was read.
+        """Return the reason why the consumer must be replaced, or None.
 
-        A partition with a long backlog has unread records at every check. It is lost only if its position has not
-        moved. A consumer without an answer is lost only if a new one with `config` gets that answer.
+        A symptom counts only if a new consumer with `config` can reach the cluster.
         """
         why = self._suspicion(consumer, positions)
         if why is None:
             self._ask_at_s = time.monotonic() + (_COMES_WITHIN_S if self._unread else _ASK_EVERY_S)
             return None
-        # If one broker of several is dead, nobody gets an answer about the partitions that it led, until others lead
-        # them. But any living broker answers a consumer that has not forgotten all of them.
+        # If the consumer still reaches some broker, the cause may be a dead leader, which affects every client. In that
+        # case a new consumer must reach all leaders to justify a replacement.
         reaches_one = _is_answered(partial(_ask_any_broker, consumer))
         is_lost = _another_is_answered(
             config, partial(_stable_ends, places=positions) if reaches_one else _ask_any_broker
@@ -85,8 +84,7 @@ class Hearing:
         return why
 
     def _suspicion(self, consumer: Consumer, positions: Mapping[Place, int]) -> str | None:
-        """A sign that the consumer has lost the cluster, or None: records that were there at the last check have not
-        come, or it gets no answer."""
+        """Return a message if a lagging partition has not advanced since the last check, or an offset request fails."""
         late = [place for place, before in self._unread.items() if positions.get(place) == before]
         self._unread = {}
         if late:
@@ -99,16 +97,16 @@ class Hearing:
         return None
 
     def paused(self, place: Place) -> None:
-        """Note that the partition was paused, so that its position could not move."""
+        """Exempt a paused partition from the next progress check."""
         self._unread.pop(place, None)
 
     def stood_still(self) -> None:
-        """Note that the process was suspended, so that no position could move."""
+        """Skip the next progress check, since no position could advance while the process was suspended."""
         self._unread = {}
 
 
 ANY_TOPIC = "__consumer_offsets"
-"""A request about one topic is small. The client needs no right to this topic."""
+"""Naming one topic keeps a metadata response small. The client needs no permission on it."""
 
 
 def _ask_any_broker(consumer: Consumer) -> None:
@@ -116,7 +114,7 @@ def _ask_any_broker(consumer: Consumer) -> None:
 
 
 def _stable_ends(consumer: Consumer, places: Iterable[Place]) -> dict[Place, int]:
-    """The last stable offset of each partition. Raises KafkaException if one leader does not answer."""
+    """Return each partition's last stable offset. Raises KafkaException if any leader does not respond."""
     # In this request the offset field holds a time, and -1 means the end.
     asked = [TopicPartition(topic, number, -1) for topic, number in places]
     if not asked:
@@ -127,7 +125,6 @@ def _stable_ends(consumer: Consumer, places: Iterable[Place]) -> dict[Place, int
 
 
 def _another_is_answered(config: Mapping[str, Any], ask: Callable[[Consumer], object]) -> bool:
-    """Whether a new consumer gets an answer to this question."""
     try:
         another = open_client(Consumer, dict(config))
     except ClusterError:  # the machine has no memory or threads for it
@@ -153,10 +150,9 @@ def _close_aside(close: Callable[[], None]) -> None:
 
 
 class LastingConsumer(ClientOwner):
-    """A confluent_kafka.Consumer for one thread, with the methods that readers need.
+    """A subset of confluent_kafka.Consumer that replaces the underlying consumer when it stalls. Not thread-safe.
 
-    A new consumer that replaces a lost one continues at the same positions. In a group it joins again and gets its
-    partitions again.
+    The replacement resumes at the same positions, or rejoins the group if subscribed.
     """
 
     def __init__(self, config: Mapping[str, Any]) -> None:
@@ -168,11 +164,10 @@ class LastingConsumer(ClientOwner):
         self._paused: frozenset[Place] = frozenset()
         self._subscribe: Callable[[], None] | None = None
         self._assigned = 0
-        """How often partitions were assigned."""
         self._is_closed = False
 
     def subscribe(self, topics: list[str], on_assign: Rebalanced, on_revoke: Rebalanced) -> None:
-        """Join the group for these topics. The callbacks get this object, and only for the consumer that is in use."""
+        """Join the group. The callbacks receive this wrapper, and never fire for a replaced or closed consumer."""
 
         def is_in_use(consumer: Consumer) -> bool:
             return consumer is self._consumer and not self._is_closed
@@ -196,23 +191,20 @@ class LastingConsumer(ClientOwner):
         subscribe()
 
     def assign(self, partitions: list[TopicPartition]) -> None:
-        """Read these partitions from their offsets on. None of them is paused."""
         self._consumer.assign(partitions)
         self._assigned += 1
         self._positions = {(place.topic, place.partition): place.offset for place in partitions}
         self._paused = frozenset()
 
     def unassign(self) -> None:
-        """Read no partition any more."""
         self._consumer.unassign()
         self._positions = {}
 
     def assignment(self) -> list[TopicPartition]:
-        """The partitions that are read."""
         return self._consumer.assignment()
 
     def pause(self, partitions: list[TopicPartition]) -> None:
-        """Fetch nothing of these partitions until `resume`, also after a new connection."""
+        """Pause these partitions. They stay paused across a reconnect."""
         self._consumer.pause(partitions)
         places = [(place.topic, place.partition) for place in partitions]
         self._paused = self._paused.union(places)
@@ -220,16 +212,14 @@ class LastingConsumer(ClientOwner):
             self._hearing.paused(place)
 
     def resume(self, partitions: list[TopicPartition]) -> None:
-        """Fetch these partitions again."""
         self._consumer.resume(partitions)
         self._paused = self._paused.difference((place.topic, place.partition) for place in partitions)
 
     def get_watermark_offsets(self, partition: TopicPartition, timeout_s: float) -> tuple[int, int]:
-        """The first offset of a partition and its end. This always asks the cluster."""
         return self._consumer.get_watermark_offsets(partition, timeout_s, cached=False)
 
     def take(self, most: int, patience_s: float) -> list[Message]:
-        """The messages that have come. Waits `patience_s` for the first one. consume() would wait for a full batch."""
+        """Return the available messages. Unlike consume(), wait only for the first one, not for a full batch."""
         first = self._consumer.poll(patience_s)
         if first is None:
             self._listen()
@@ -237,12 +227,13 @@ class LastingConsumer(ClientOwner):
         assigned = self._assigned
         messages = [first, *(self._consumer.consume(most - 1, 0) if most > 1 else ())]
         if assigned != self._assigned:
-            return []  # these messages belong to partitions that were taken away
+            # A rebalance ran inside consume(), so the messages belong to the old assignment.
+            return []
         self._note(messages)
         return messages
 
     def _note(self, messages: list[Message]) -> None:
-        """Store how far each partition was read."""
+        """Advance each partition's position to its last record or EOF event."""
         untold = set(self._positions)
         for message in reversed(messages):
             if not untold:
@@ -255,8 +246,6 @@ class LastingConsumer(ClientOwner):
                 untold.discard(place)
 
     def _listen(self) -> None:
-        """If a check is due and shows that the consumer has lost the cluster, go on with a new one at the same
-        places."""
         if not self._hearing.is_due:
             return
         fetched = {place: offset for place, offset in self._positions.items() if place not in self._paused}
@@ -271,7 +260,6 @@ class LastingConsumer(ClientOwner):
         _close_aside(partial(self._close, lost))
 
     def _continue(self) -> None:
-        """Let a new consumer do the work of the lost one."""
         if self._subscribe is not None:
             self._positions = {}
             self._subscribe()
@@ -281,11 +269,10 @@ class LastingConsumer(ClientOwner):
         self._consumer.pause(paused)
 
     def position(self, topic: str, number: int) -> int:
-        """The offset up to which a partition was read."""
         return self._positions[topic, number]
 
     def close(self) -> None:
-        """Close the consumer once. A forked process leaves it to its parent."""
+        """Close the consumer. Does nothing if it is already closed or was inherited through fork()."""
         if not self.is_inherited and not self._is_closed:
             self._is_closed = True
             self._close(self._consumer)
@@ -298,26 +285,26 @@ class LastingConsumer(ClientOwner):
 
 
 def lasting_admin(config: Mapping[str, Any], first: AdminClient | None = None) -> AdminClient:
-    """An AdminClient that replaces itself after a request without an answer, and after a long silence."""
+    """Return an AdminClient proxy that reconnects after an unanswered request or a long idle period."""
     return cast(AdminClient, _LastingAdmin(dict(config), first))
 
 
 def close_admin(admin: AdminClient) -> None:
-    """Close the connections of a `lasting_admin`. This blocks for a moment. A later request opens new ones."""
+    """Close a reconnecting admin's connections. Blocks briefly. A later request reopens them."""
     cast(_LastingAdmin, admin).close()
 
 
 def abandon_request(admin: object, request: "Future[Any]") -> None:
-    """Let a `lasting_admin` drop the client that still owes this answer. A plain client keeps the request."""
+    """Let a reconnecting admin drop its client without waiting for `request`. Does nothing for a plain client."""
     if isinstance(admin, _LastingAdmin):
         admin.abandon(request)
 
 
 class _AdminRequests:
-    """The open requests of one admin client.
+    """Tracks the pending requests of one admin client.
 
-    librdkafka's thread calls `_done`, so this object must not refer to the client. A client ends with its last
-    reference, and librdkafka aborts the process if that happens in its own thread.
+    Must not reference the client: `_on_done` runs on librdkafka's thread, and releasing the last reference there would
+    abort the process.
     """
 
     def __init__(self) -> None:
@@ -333,7 +320,7 @@ class _AdminRequests:
         self.open.discard(future)
 
     def note_finished(self) -> None:
-        """A future wakes its caller before it runs its callbacks, so a retry may come before `_done`."""
+        """Process completed futures now. A future wakes its waiter first, so a retry can arrive before `_on_done`."""
         for future in list(self.open):
             if future.done() and not future.cancelled():
                 self._done(future)
@@ -355,7 +342,7 @@ class _LastingAdmin(ClientOwner):
         self._lock = threading.Lock()
         self._requests = _AdminRequests()
         self._clients = {} if first is None else {self._requests: first}
-        """The present client, and earlier ones that still owe an answer."""
+        """Clients by request tracker. Replacing `_requests` retires a client, which stays until its requests finish."""
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         return partial(self._ask, name)
@@ -379,9 +366,9 @@ class _LastingAdmin(ClientOwner):
                 del self._clients[requests]
 
     def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
-        """Call a method of the admin client. A client that was idle for long, or has got no answer, is replaced
-        first."""
-        asking: Future[None] = Future()  # while it is open, no other thread drops the client
+        """Call an AdminClient method, first replacing a client that was idle or unresponsive."""
+        # A placeholder request, so that no other thread drops the client during this call.
+        asking: Future[None] = Future()
         with self._lock:
             self._requests.note_finished()
             if self._requests.had_no_answer or time.monotonic() - self._asked_at_s > _IDLE_S:

@@ -23,34 +23,31 @@ from epochfence.wire.fingerprint import is_under_its_key, schema_key
 
 
 def own_schemas() -> dict[str, str]:
-    """Key in `schemas` -> name, for each schema of this program. It includes earlier forms, because the program may
-    write them."""
+    """Return key -> name for this release's schemas, including the legacy ones that it may still write."""
     return {schema_key(schema_text(name)): name for name in (*schema_names(), *earlier_schema_names())}
 
 
 def missing_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:
-    """Key -> name, for each schema of this program that `topic` lacks or has under a wrong key.
+    """Return key -> name for the bundled schemas that `topic` lacks or stores incorrectly.
 
-    Raises ClusterError if the topic cannot be read to its end within ANSWER_TIMEOUT_S.
+    Raises ClusterError if the topic cannot be read within RESPONSE_TIMEOUT_S.
     """
     there = read_schemas(admin, reader_config, topic)
     return {key: name for key, name in own_schemas().items() if not is_under_its_key(key, there.get(key))}
 
 
 def write_schemas(producer_config: Mapping[str, Any], topic: str, schemas: Mapping[str, str]) -> None:
-    """Write these schemas (key -> name). Returns after the cluster has acknowledged all of them.
-
-    Raises ClusterError if it has not done so within ANSWER_TIMEOUT_S.
-    """
+    """Write these schemas (key -> name) and wait for acknowledgement. Raises ClusterError on timeout."""
     _write(producer_config, topic, {key: schema_text(name) for key, name in schemas.items()})
 
 
 def pin_partition_count(
     admin: AdminClient, producer_config: Mapping[str, Any], reader_config: Mapping[str, Any], prefix: str
 ) -> None:
-    """Write the log's pin (partition_count.py), if it is missing and this user knows the count and may write it.
+    """Record the log's partition count in `schemas`, so that adding partitions never reroutes keys.
 
-    Raises UsageError for a new log on a cluster without topic ids.
+    Does nothing if it is already recorded, cannot be determined, or may not be written by this client. Raises
+    UsageError for a new log on a cluster without topic ids.
     """
     topic = topic_name(prefix, SCHEMAS)
     described = descriptions_of(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
@@ -76,7 +73,7 @@ def _write(producer_config: Mapping[str, Any], topic: str, schemas: Mapping[str,
             failed.append(error)
 
     for key, text in schemas.items():
-        # Readers look only at partition 0, also if the topic has got more.
+        # Readers use only partition 0, even if the topic has more.
         producer.produce(topic, key=key, value=text, partition=0, on_delivery=delivered)
     unanswered = producer.flush(ANSWER_TIMEOUT_S)
     if failed:

@@ -1,4 +1,4 @@
-"""Finds the schemas of other writers: in the topic `schemas`, and in a registry if one is set."""
+"""Resolve Avro writer schemas from the `schemas` topic or, if configured, a schema registry."""
 
 import time
 import weakref
@@ -25,35 +25,33 @@ log = Log()
 Returned = TypeVar("Returned")
 
 LOOKUP_TIMEOUT_S = 2.0
-"""A task waits for this with an open transaction, so the answer must come well within the transaction timeout."""
+"""Well below the transaction timeout, because the processor looks up schemas inside a transaction."""
 _SETTLING_POLL_S = 0.1
 _SILENCE_S = 1.0
-"""If a source did not answer, it is not asked again for this time, because all partitions would wait for it."""
+"""After a failure, fail fast for this long, since a blocked lookup stalls all partitions."""
 
 
 class TopicSchemaLookup:
-    """Finds a schema by its fingerprint in `schemas`, or by its id in the registry. See wire.codec.SchemaLookup.
+    """The Kafka implementation of `wire.codec.SchemaLookup`.
 
-    It keeps all schemas that it has read, because the content of a fingerprint never changes. For an unknown
-    fingerprint it first reads the new records of the topic. So "no such schema" is always true for the whole topic.
+    Schemas are immutable and cached forever. Before reporting a fingerprint as unknown, it reads the topic to its end.
     """
 
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient) -> None:
         self._topic = topic_name(settings.topic_prefix, SCHEMAS)
         self._deadline = 0.0
-        # With a reference to itself, this object would keep the admin client open until a garbage collection.
+        # A bound method would form a reference cycle, keeping the admin client open until garbage collection.
         too_late = partial(TopicSchemaLookup._too_late, weakref.proxy(self))
         self._history = KafkaHistory(0, admin, reader_config(settings, bootstrap), too_late, LOOKUP_TIMEOUT_S)
         self._admin = admin
         self._read_id = ""
-        """The id of the topic that was read."""
         self._read_up_to = 0
         self._known: dict[str, str] = {}
         self._silent_until = 0.0
         self._asked = False
-        """Whether the topic was read since the last records arrived."""
+        """Whether `schemas` has been read since the caller's last fetch."""
         self._unknown_ids: set[int] = set()
-        """Ids that the registry did not have at the last question since then."""
+        """Registry misses since the caller's last fetch."""
         url = settings.schema_registry_url
         self._registry = Registry(url, too_late, log.warning, timeout_ms=int(LOOKUP_TIMEOUT_S * 1000)) if url else None
 
@@ -61,7 +59,7 @@ class TopicSchemaLookup:
         return time.monotonic() > self._deadline
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
-        """The JSON text of the schema, or None. Raises ClusterError if the topic does not answer."""
+        """Return the schema's JSON text, or None. Raises ClusterError if the topic cannot be read."""
         key = fingerprint_key(fingerprint)
         if key not in self._known and not self._asked:
             self._patiently(self._read_new_records)
@@ -69,9 +67,9 @@ class TopicSchemaLookup:
         return self._known.get(key)
 
     def records_arrived(self) -> None:
-        """Note that records were fetched. Their schemas may be in the topic now.
+        """Clear the cached misses after a fetch, whose records may use new schemas.
 
-        One question for each fetch is enough, even if a sender invents many fingerprints.
+        This allows one topic read per fetch, however many bogus fingerprints a sender uses.
         """
         self._asked = False
         self._unknown_ids.clear()
@@ -95,7 +93,7 @@ class TopicSchemaLookup:
         return str(wait(f"describe {self._topic}", asked[self._topic], to_describe(self._topic)).topic_id)
 
     def by_registry_id(self, schema_id: int) -> str | None:
-        """The JSON text of the schema, or None. None also if no registry is set. Raises ClusterError."""
+        """Return the schema's JSON text, or None if it is unknown or no registry is configured. Raises ClusterError."""
         registry = self._registry
         if registry is None or schema_id in self._unknown_ids:
             return None
@@ -105,7 +103,6 @@ class TopicSchemaLookup:
         return registered
 
     def _patiently(self, ask: Callable[[], Returned]) -> Returned:
-        """Ask within a time limit. After a failure, further lookups raise ClusterError at once for a while."""
         now = time.monotonic()
         if now < self._silent_until:
             raise ClusterError("the source of a writer's schema did not answer a moment ago")
@@ -118,7 +115,7 @@ class TopicSchemaLookup:
 
 
 def read_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:
-    """Everything in `topic`: key -> newest JSON text. Raises ClusterError after ANSWER_TIMEOUT_S."""
+    """Return the latest value of every key in `topic`. Raises ClusterError after RESPONSE_TIMEOUT_S."""
     deadline = time.monotonic() + ANSWER_TIMEOUT_S
     history = KafkaHistory(0, admin, reader_config, lambda: time.monotonic() > deadline)
     while True:
@@ -127,7 +124,7 @@ def read_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: st
         except Stopped:
             raise no_answer(f"read {topic}", "the end was not reached in time") from None
         except (ClusterError, LogError, UsageError) as error:
-            # Some brokers do not know a new topic yet.
+            # Retry, since a new topic may not have propagated to every broker yet.
             if isinstance(error, AccessError) or time.monotonic() > deadline:
                 raise
             time.sleep(_SETTLING_POLL_S)

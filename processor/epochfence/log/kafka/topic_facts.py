@@ -1,7 +1,8 @@
-"""Reads the ids of the topics and the partition count of the log, which the processor needs before it decides.
+"""Fetch a Kafka log's topic names, topic ids and partition count (`TopicFacts`).
 
-A new log needs topic ids. A log that an earlier release began without them keeps `NO_TOPIC_ID` when its cluster gains
-them, because its checkpoints, journals and views are stored under that id.
+The processor's checkpoints record the topic ids, which exposes a topic that was recreated or mirrored. New logs
+therefore require ids. A legacy log created without them keeps `NO_TOPIC_ID` even after a cluster upgrade, because its
+checkpoints and its clients' saved positions refer to that id.
 """
 
 import time
@@ -27,7 +28,7 @@ from epochfence.settings import Settings
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 """The zero UUID, which librdkafka reports if the cluster gives no id."""
 _KNOWN_WITHIN_S = 1.0
-"""How long a broker that has just started may not know the topics. A user waits for the error."""
+"""Short, because it delays the error for a topic that really is missing."""
 _ASK_AGAIN_S = 0.25
 
 
@@ -37,9 +38,9 @@ def describe_topics(
     known_within_s: float = _KNOWN_WITHIN_S,
     stopping: Callable[[], bool] = lambda: False,
 ) -> "dict[str, Future[TopicDescription]]":
-    """A request about each topic. Raises UsageError if the cluster does not know one of them, or Stopped.
+    """Return a description future per topic. Raises UsageError if one is missing, and Stopped on `should_stop`.
 
-    A broker that has just started may not know any topic yet. So this polls for `known_within_s`.
+    Retries for `grace_s`, since a broker that just started may not know any topics yet.
     """
     deadline = time.monotonic() + known_within_s
     while True:
@@ -58,7 +59,7 @@ def describe_topics(
 
 
 def message_limits(admin: AdminClient, topics: Sequence[str]) -> dict[str, int]:
-    """The max.message.bytes of those topics for which the cluster shows it to this client."""
+    """Return max.message.bytes for each topic whose config this client can read."""
     limits = {}
     asked = [ConfigResource(ResourceType.TOPIC, topic) for topic in topics]
     for resource, future in admin.describe_configs(asked, request_timeout=ANSWER_TIMEOUT_S).items():
@@ -69,7 +70,6 @@ def message_limits(admin: AdminClient, topics: Sequence[str]) -> dict[str, int]:
 
 
 def smallest_message_limit(admin: AdminClient, topics: Sequence[str]) -> int | None:
-    """The smallest of `message_limits`, or None."""
     return min(message_limits(admin, topics).values(), default=None)
 
 
@@ -79,7 +79,7 @@ def descriptions_of(
     known_within_s: float = _KNOWN_WITHIN_S,
     stopping: Callable[[], bool] = lambda: False,
 ) -> list[TopicDescription]:
-    """The descriptions of topics, in order. Raises the errors of `describe_topics`, and ClusterError."""
+    """Like `describe_topics`, but wait for the results and return them in order. May also raise ClusterError."""
     futures = describe_topics(admin, names, known_within_s, stopping)
     return [wait(f"describe {name}", futures[name], to_describe(name)) for name in names]
 
@@ -93,11 +93,12 @@ def topic_facts(
     *,
     refuse_copy: bool = False,
 ) -> TopicFacts:
-    """The facts of the six topics, with the pinned partition count. `reader` is the config of a consumer.
+    """Return the metadata of the log's six topics.
 
-    Raises the errors of `descriptions_of`, and UsageError if a topic has too few partitions. A program that acts on
-    decisions sets `refuse_copy`, and gets a LogError if they were copied from another topic.
+    Raises UsageError if a topic is missing or has too few partitions. Callers that act on decisions set `reject_copy`,
+    which raises LogError if `decisions` was copied from another topic.
     """
+    # Indexes 0 to 3 are the input topics, 4 is `decisions`, and 5 is `epoch-table`.
     names = [topic_name(prefix, name) for name in CALL_TOPICS]
     described = descriptions_of(admin, names, known_within_s, stopping)
     ids = [str(topic.topic_id) for topic in described]
@@ -125,7 +126,7 @@ def topic_facts(
 
 
 def read_topic_facts(settings: Settings, bootstrap: str) -> TopicFacts:
-    """The `topic_facts` of a program that has no admin client."""
+    """Call `fetch_topic_metadata` with a temporary admin client."""
     admin = open_admin(settings, bootstrap)
     try:
         return topic_facts(admin, reader_config(settings, bootstrap), settings.topic_prefix)
@@ -134,7 +135,6 @@ def read_topic_facts(settings: Settings, bootstrap: str) -> TopicFacts:
 
 
 def require_topic_id(topic: TopicDescription) -> None:
-    """Raise UsageError if the cluster gives the topic no id."""
     if str(topic.topic_id) == NO_TOPIC_ID:
         raise UsageError(
             f"the cluster gives {topic.name} no topic id, so a topic that was recreated or copied would go unnoticed: "

@@ -1,6 +1,6 @@
-"""Says which values of a topic's settings are good enough, and which of them stop the processor.
+"""Decide which topic config values are acceptable, and which mismatches prevent the processor from starting.
 
-topics/*.yaml has the values for a new topic. A company's cluster often has others, and many of those do no harm.
+topics/*.yaml has the values for new topics. Managed clusters often impose others, many of which are harmless.
 """
 
 from dataclasses import dataclass
@@ -20,18 +20,18 @@ from epochfence.settings import Settings
 
 MESSAGE_LIMIT = "max.message.bytes"
 TUNING = frozenset({"min.cleanable.dirty.ratio", "segment.bytes", "segment.ms"})
-"""Another value of these only makes a start slower."""
+"""These affect only the processor's startup time."""
 
 _MEBIBYTE = 1 << 20
 _FOR_EVER = {"retention.ms": 100 * 365 * 86_400_000, "retention.bytes": 1 << 50}
-"""Some clusters refuse -1, or show it as a very large number."""
+"""Values from here up count as unlimited, since some clusters reject -1 or report it as a huge number."""
 _LEAST_FOR_EVENTS = {"retention.ms": 3_600_000, "retention.bytes": 1 << 30}
 """With less, a short outage of the processor loses events."""
 
 
 @dataclass(frozen=True)
 class TopicNeeds:
-    """The part of the settings on which the topics depend."""
+    """Topic requirements derived from the user's settings. `skipped` names topic configs to leave unset."""
 
     max_body_bytes: int = Settings.model_fields["max_body_bytes"].default
     skipped: frozenset[str] = frozenset()
@@ -48,18 +48,18 @@ class TopicNeeds:
         return cls(settings.max_body_bytes, frozenset(settings.skip_topic_settings))
 
     def to_set(self, spec: TopicSpec, replication: int, *, is_frugal: bool = False) -> dict[str, str]:
-        """The settings of a new topic. With `is_frugal` its limit on a record follows from max_body_bytes."""
+        """Return a new topic's config. `minimal_size_limit` lowers max.message.bytes to what max_body_bytes needs."""
         config = spec.topic_config(replication)
         if is_frugal:
             config[MESSAGE_LIMIT] = str(self.message_limit(spec.name))
         return {name: value for name, value in config.items() if name not in self.skipped}
 
     def message_limit(self, name: str) -> int:
-        """The max.message.bytes to ask for: the needed size in whole MiB."""
+        """Return the required max.message.bytes, rounded up to whole MiB."""
         return -(-needed_message_bytes(self.max_body_bytes, name) // _MEBIBYTE) * _MEBIBYTE
 
     def is_enough(self, spec: TopicSpec, replication: int, setting: str, value: str) -> bool:
-        """Whether a topic may have this value. A skipped setting may have any value that lets the processor start."""
+        """Check a topic's config value. Skipped settings are checked only if a mismatch would block startup."""
         if setting in self.skipped and not stops_processor(spec.name, setting):
             return True
         wanted = spec.topic_config(replication)[setting]
@@ -73,16 +73,17 @@ class TopicNeeds:
             return number < 0 or number >= (_LEAST_FOR_EVENTS if spec.name in INPUT_TOPICS else _FOR_EVER)[setting]
         if setting == "delete.retention.ms":
             return number >= float(wanted)
+        # A stricter value is fine as long as one replica can still fail.
         if setting == "min.insync.replicas" and float(wanted) < number < replication:
             return True
         return setting in TUNING | {"min.insync.replicas"} and number == float(wanted)
 
 
 def stops_processor(name: str, what: str) -> bool:
-    """Whether the processor must not start if this differs on the topic `name`, which has no prefix.
+    """Return whether a mismatch in `attribute` is fatal for the topic with this unprefixed name.
 
-    With such a difference records can be lost, be in a wrong partition or have their sender's time, or a partition can
-    never continue.
+    Fatal mismatches can lose or misroute records, replace broker timestamps with the sender's, or block a partition
+    forever. `attribute` is a config name, `partitions`, or `topic` for a missing topic.
     """
     if what in _FOR_EVER:
         return name == DECISIONS

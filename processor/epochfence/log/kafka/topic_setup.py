@@ -1,6 +1,7 @@
-"""Creates missing topics from topics/*.yaml, and compares existing topics with these files.
+"""Create and check the log's topics against topics/*.yaml (`epochfence topics apply` and `topics check`).
 
-It never changes the partitions or the replication of an existing topic, and its settings only on request.
+An existing topic's partitions and replication are never changed, and its config only on request. The *pinned* count is
+the number of partitions that the log was created with; it routes keys even if a topic is expanded later.
 """
 
 import time
@@ -65,7 +66,7 @@ _FIX = "`epochfence topics apply --fix-config` sets it"
 _CREATE = "`epochfence topics apply` creates it; for the cluster's owner, run `epochfence topics print`"
 _USUAL = TopicNeeds()
 _NOT_SHOWN = (KafkaError._UNSUPPORTED_FEATURE, KafkaError.UNSUPPORTED_VERSION)
-"""Some services that speak Kafka's protocol show no settings of topics."""
+"""Some Kafka-compatible services do not support describing topic configs."""
 
 
 @dataclass(frozen=True)
@@ -85,16 +86,14 @@ class TopicDifference:
 
     @property
     def is_schema(self) -> bool:
-        """Whether it is a missing record of `schemas`."""
         return self.what.startswith("schema ")
 
     def stops_processor(self, prefix: str) -> bool:
-        """Whether the processor refuses to start because of it."""
         return stops_processor(self.topic.removeprefix(prefix), self.what)
 
 
 def in_one_line(differences: Iterable[TopicDifference]) -> str:
-    """The differences for an error. Topics that differ in the same way are named together."""
+    """Format the differences as one line, grouping topics that differ in the same way."""
     topics: dict[TopicDifference, list[str]] = {}
     for difference in differences:
         topics.setdefault(replace(difference, topic=""), []).append(difference.topic)
@@ -103,19 +102,16 @@ def in_one_line(differences: Iterable[TopicDifference]) -> str:
 
 @dataclass
 class TopicComparison:
-    """The result of a comparison of the topics with what the processor needs."""
-
     differences: list[TopicDifference] = field(default_factory=list)
     not_known: dict[str, list[str]] = field(default_factory=dict)
-    """For each setting that the cluster does not show, the topics."""
+    """Setting -> the topics for which the cluster does not report it."""
     good: dict[str, dict[str, str]] = field(default_factory=dict)
-    """For each topic, the settings that need no change, as one broker has shown them."""
+    """Topic -> its acceptable settings, as reported by one broker."""
     pinned_count: int | None = None
     grown: dict[str, int] = field(default_factory=dict)
-    """The topics with more partitions than the pinned count. This is no difference, because it cannot be corrected."""
+    """Topic -> partition count, where above the pinned count. Only a warning, since it cannot be reversed."""
 
     def notes(self) -> list[str]:
-        """A sentence for each setting that is not known, and one about added partitions."""
         notes = [
             f"{setting} is not known: the cluster does not show it for {', '.join(topics)}"
             for setting, topics in self.not_known.items()
@@ -131,7 +127,7 @@ class TopicComparison:
 
 @dataclass(frozen=True)
 class _ClusterTopics:
-    """The topics of this prefix on the cluster, by their names without the prefix."""
+    """The cluster's broker ids, and the log's existing topics by unprefixed name."""
 
     brokers: list[int]
     topics: Mapping[str, TopicDescription]
@@ -159,14 +155,13 @@ def apply_topics(
     fix_config: bool = False,
     needs: TopicNeeds = _USUAL,
 ) -> list[str]:
-    """Create missing topics, write missing schemas, and return a line for each action.
+    """Create missing topics and schemas, and return a message for each action taken. Idempotent.
 
-    `partitions` is for the six topics of a call. None means the pinned count, and for a new log the number in
-    the files. `replication` None means the files' number for a cluster of this size. `fix_config` also corrects the
-    settings that `check_topics` reports.
+    `partitions` applies to the six topics keyed by call id, and defaults to the pinned count or, for a new log, the
+    spec's. `replication` defaults to the spec's value for the cluster's size. `fix_config` also corrects the settings
+    that `check_topics` reports.
 
-    A second call changes nothing. Raises UsageError if the partition count is not possible, ClusterError if the cluster
-    does not answer.
+    Raises UsageError if `partitions` conflicts with the pinned count, and ClusterError if the cluster does not respond.
     """
     refuse_two_copies(replication)
     where = str(reader_config["bootstrap.servers"])
@@ -197,12 +192,11 @@ def apply_topics(
 
 
 def provide_outcomes(admin: AdminClient, prefix: str, where: str, needs: TopicNeeds) -> str:
-    """Create the topic `outcomes` if it is missing, and return its full name. Raises the errors of `apply_topics`."""
     return provide_topic(admin, outcomes_spec(), prefix, where, needs)
 
 
 def provide_topic(admin: AdminClient, spec: TopicSpec, prefix: str, where: str, needs: TopicNeeds) -> str:
-    """Create an optional topic with the partitions of `decisions` if it is missing, and return its full name."""
+    """Create an optional topic if it is missing, with as many partitions as `decisions`. Return its full name."""
     cluster = _describe(admin, prefix, where)
     topic = topic_name(prefix, spec.name)
     described = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_TIMEOUT_S)[topic]
@@ -213,7 +207,7 @@ def provide_topic(admin: AdminClient, spec: TopicSpec, prefix: str, where: str, 
 
 
 def try_missing_topics(admin: AdminClient, prefix: str, where: str, needs: TopicNeeds) -> None:
-    """Ask whether the cluster would create the missing topics, and raise the errors of `apply_topics` if not."""
+    """Dry-run the creation of missing topics, raising the errors that `apply_topics` would."""
     cluster = _describe(admin, prefix, where)
     for name, spec in load_topic_specs().items():
         if name not in cluster.topics:
@@ -230,7 +224,7 @@ def check_topics(
     replication: int | None = None,
     needs: TopicNeeds = _USUAL,
 ) -> list[TopicDifference]:
-    """The differences that `compare_topics` finds."""
+    """Like `compare_topics`, but return only the differences."""
     compared = compare_topics(admin, reader_config, prefix, partitions=partitions, replication=replication, needs=needs)
     return compared.differences
 
@@ -244,9 +238,9 @@ def compare_topics(
     replication: int | None = None,
     needs: TopicNeeds = _USUAL,
 ) -> TopicComparison:
-    """Compare the cluster with topics/*.yaml. A value that meets topic_requirements.py is no difference.
+    """Compare the cluster with topics/*.yaml, tolerating any value that `requirements` accepts.
 
-    Raises ClusterError if the cluster does not answer.
+    Raises ClusterError if the cluster does not respond.
     """
     refuse_two_copies(replication)
     where = str(reader_config["bootstrap.servers"])
@@ -278,7 +272,6 @@ def compare_topics(
 
 
 def refuse_two_copies(replication: int | None) -> None:
-    """Raise UsageError for replication 2."""
     if replication == 2:
         raise UsageError("replication 2 can be safe or available, not both: use 1 on a laptop, otherwise 3 or more")
 
@@ -299,18 +292,19 @@ def _describe(admin: AdminClient, prefix: str, where: str) -> _ClusterTopics:
 
 
 def _pinned_count(admin: AdminClient, reader_config: Mapping[str, Any], cluster: _ClusterTopics) -> int | None:
-    """The partition count of the log, or None if it has no topics yet."""
+    """Return the log's partition count, or None if it has no topics yet."""
     counts = [cluster.partitions(name) for name in CALL_TOPICS if name in cluster.topics]
     decisions = cluster.topics.get(DECISIONS)
+    # If the log is incomplete or a leader is down, estimate the count from the smallest topic. Checks must work in
+    # those states too, and no event is routed with this value.
     if decisions is None or SCHEMAS not in cluster.topics:
-        return min(counts, default=None)  # an incomplete log is only checked or completed
+        return min(counts, default=None)
     if any(partition.leader is None for partition in decisions.partitions):
-        return min(counts, default=None)  # a check must work during an outage, and it routes no event
+        return min(counts, default=None)
     return PinnedCount(admin, reader_config, decisions).count(counts)
 
 
 def _count_for_new(pinned: int | None, wanted: int | None) -> int:
-    """The number of partitions for a new topic."""
     if None not in (pinned, wanted) and wanted != pinned:
         raise UsageError(
             f"the partition count cannot become {wanted}, because it must never change: the log has {pinned}. "
@@ -329,9 +323,9 @@ def create_topic(
     *,
     only_try: bool = False,
 ) -> bool:
-    """Returns True if this call created the topic, False if it already existed.
+    """Create the topic, or return False if it already exists.
 
-    If the cluster refuses the limit on a record that the topic's file has, this asks for the smallest one that will do.
+    If the cluster rejects the spec's config, retry with the smallest sufficient max.message.bytes.
     """
     for is_frugal in (False, True):
         config = needs.to_set(spec, replication, is_frugal=is_frugal)
@@ -376,7 +370,7 @@ def _wait_for_leaders(admin: AdminClient, prefix: str, where: str) -> None:
 def _partition_differences(
     cluster: _ClusterTopics, prefix: str, pinned: int | None, wanted: int | None
 ) -> list[TopicDifference]:
-    """The topics that give the log another number of partitions than `wanted`, or else than the pinned count."""
+    """Report topics whose usable partition count differs from `requested`, or by default from the pinned count."""
     if pinned is None:
         return []
     expected = wanted or pinned
@@ -393,7 +387,7 @@ def _partition_differences(
 
 
 def _replication_differences(cluster: _ClusterTopics, prefix: str, wanted: int | None) -> list[TopicDifference]:
-    """The topics with a wrong number of copies. Without `wanted`, too few are wrong, and two are always wrong."""
+    """Report replication factors that differ from `requested` or, without it, are below the default or exactly 2."""
     differences = []
     for name in cluster.topics:
         least = wanted or cluster.default_replication(load_topic_specs()[name])
@@ -414,7 +408,7 @@ def _replication_differences(cluster: _ClusterTopics, prefix: str, wanted: int |
 
 
 def _compare_settings(admin: AdminClient, prefix: str, cluster: _ClusterTopics, needs: TopicNeeds) -> TopicComparison:
-    """Sort each setting of each topic into good, different, or not shown by the cluster."""
+    """Classify each topic setting as accepted, different or hidden."""
     compared = TopicComparison()
     names = {topic_name(prefix, name): name for name in cluster.topics}
     resources = [ConfigResource(ResourceType.TOPIC, full_name) for full_name in names]
@@ -445,9 +439,9 @@ def _compare_settings(admin: AdminClient, prefix: str, cluster: _ClusterTopics, 
 
 
 def _fix_config(admin: AdminClient, brokers: list[int], compared: TopicComparison) -> list[str]:
-    """Correct the settings that may be corrected, and wait until every broker has them. Returns a line for each."""
+    """Correct the fixable settings, wait until every broker has them, and return a message per change."""
     done = []
-    # Another program may just have corrected a good setting. Then other brokers still have the old value.
+    # Wait for the accepted settings too: another process may have just fixed one, and it may still be propagating.
     wanted = {topic: dict(settings) for topic, settings in compared.good.items()}
     for difference in compared.differences:
         if not difference.remedy.startswith(_FIX):
