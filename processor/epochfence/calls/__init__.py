@@ -1,7 +1,16 @@
-"""One fenced call, for agents and the proxy: its identity, its resources, its undo, and its conversation.
+"""The call runtime: run a tool under a deadline, record the call in the log, and undo it if it is aborted.
 
-`epochfence.agents` and the MCP proxy build on it. A planner's program can use `Calls` itself: see
+`epochfence.agents` and the MCP proxy build on this package. For direct use, see the example in `Calls` and
 docs/clients/planner.md. Start reading at `Call.run` in `lifecycle.py`.
+
+- A `Request` asks for a call, and `Ended` is its result. Requests with the same `Identity` share one call.
+- A call has one or more *runs*, each with its own call_id. A new run starts only if earlier runs left no effect.
+- A call is *in doubt* if it has no result but may have an effect. It is then aborted and undone, unless it is a
+  *finishing* call (`in_doubt="finish"`), which is completed by lookup or retry.
+- Replicas share state through *ledgers*: named append-only lists in the log.
+
+For example, a booking with the key `order-42` times out and is undone. A second request with that key waits for the
+undo and books in a new run. A third gets the stored result without running the tool.
 """
 
 from epochfence.calls.identity import Identity, Key

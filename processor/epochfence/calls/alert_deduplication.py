@@ -1,10 +1,12 @@
-"""Lets one of the replicas with the same `on_attention` send each alert, although all read the decision that causes it.
+"""Deduplicate `on_attention` alerts across replicas, all of which read the decision that triggers an alert.
 
-1. A replica takes a lease in the call's ledger `alerts` for its function, sends the alert, and records that it is sent.
-2. The others wait for that record. If the sending fails, or the lease ends, the next replica sends it.
-3. An alert that was sent before a replica began is sent again: a start without a journal reports all that is open.
+Replicas coordinate through one ledger (an append-only list in the log) per call and callback:
 
-A duplicate is better than a lost alert. So a replica that cannot reach the ledger sends the alert itself.
+1. One replica takes a lease, sends the alert and marks it as sent.
+2. The others wait for that mark. If sending fails or the lease expires, another replica takes over.
+3. A replica ignores entries from before it started, so that a restart without a journal reports every open alert.
+
+A duplicate is better than a lost alert, so a replica that cannot reach the ledger sends anyway.
 """
 
 import hashlib
@@ -30,17 +32,15 @@ _LEDGER_TIMEOUT_S = 5.0
 
 
 class AlertStep(Enum):
-    """What a replica does about an alert."""
-
     SEND = auto()
     WAIT = auto()
     SKIP = auto()
 
 
 def next_step(alert: AlertDelivery, newest: Numbered[AlertDelivery] | None, began_ms: int, now_ms: int) -> AlertStep:
-    """The step of a replica that began at `began_ms`, by the newest entry of the ledger.
+    """Decide from the newest ledger record what a replica that started at `started_ms` should do.
 
-    A later message replaces an earlier one, so a replica that lags sends no alert after its all-clear.
+    A later notification supersedes earlier ones, so a lagging replica does not send an alert after its all-clear.
     """
     if newest is None or newest.at_ms <= began_ms:
         return AlertStep.SEND
@@ -52,13 +52,13 @@ def next_step(alert: AlertDelivery, newest: Numbered[AlertDelivery] | None, bega
 
 
 def receiver_id(function: object) -> str:
-    """A name for an `on_attention` that is the same in each process: by its code, and the texts bound to it."""
+    """Return an id that is stable across processes, derived from the callback's code and bound strings."""
     return _slow_digest(ascii(list(_texts_in(function, _DEPTH))))
 
 
 @lru_cache(maxsize=16)
 def _slow_digest(text: str) -> str:
-    """Slow, because a bound text may be a password."""
+    """Hash with scrypt, because a bound string may be a password."""
     return hashlib.scrypt(text.encode(), salt=b"alerts", n=4096, r=8, p=1, dklen=8).hex()
 
 
@@ -72,7 +72,7 @@ def _texts_in(value: object, depth: int) -> Iterator[str]:
 
 
 def _parts_of(function: object) -> Iterable[object]:
-    """What a callable is made of. A method's object is left out, because it usually has its replica's own state."""
+    """Return the values bound to a callable, except a method's `self`, which usually has replica-specific state."""
     if isinstance(function, partial):
         return [function.func, *function.args, *function.keywords.values()]
     if inspect.ismethod(function):
@@ -89,7 +89,7 @@ def _parts_of(function: object) -> Iterable[object]:
 
 
 class SharedAlerts:
-    """The alerts of one replica. `function` is its `on_attention`."""
+    """Delivers one replica's alerts. `callback` is its `on_attention` function."""
 
     def __init__(self, calls: CallLog, function: object = None) -> None:
         self._function = function
@@ -97,7 +97,7 @@ class SharedAlerts:
         self._began_ms = calls.now_ms()
 
     async def deliver(self, cause: CommittedDecision, send: Callable[[], Awaitable[None]]) -> bool:
-        """Send the alert, unless another replica has. Returns False while another one is sending it."""
+        """Send the alert unless another replica has. Return False while another replica holds the lease."""
         decision = cause.decision
         of_call = fleet.alerts(CallRef(decision.call_id, decision.incarnation or 0))
         ledger = self._calls.ledger(replace(of_call, name=f"{of_call.name}/{receiver_id(self._function)}"))
@@ -108,6 +108,7 @@ class SharedAlerts:
         try:
             await send()
         except Exception:
+            # An entry without a lease lets another replica take over immediately.
             await _record(ledger, alert)
             raise
         await _record(ledger, replace(alert, is_sent=True))

@@ -1,4 +1,8 @@
-"""A bookmark says how far a history has seen its conversation. Frameworks store its text with the history."""
+"""A cursor that tracks which calls of a conversation have been reported to the model.
+
+Each conversation has a ledger (an append-only list in the log) of its calls. Agent frameworks store the bookmark as a
+string with their message history, and `conversations.py` resumes reading from it.
+"""
 
 import re
 import zlib
@@ -12,20 +16,17 @@ _NUMBERS = re.compile("[0-9]{1,18}(/p?[0-9]{1,18})*")
 
 @dataclass
 class Bookmark:
-    """The point up to which a history knows its conversation.
-
-    All numbers count entries of the conversation's ledger.
-    """
+    """A read position, plus the earlier entries to revisit. All values are 1-based ledger positions."""
 
     seen: int = 0
     untold: list[int] = field(default_factory=list)
-    """Entries up to `seen` whose calls were still open, and are told at their ends or if they need an operator."""
+    """Entries whose calls were still open. They are reported once they complete or are escalated."""
     without_end: list[int] = field(default_factory=list)
-    """Entries up to `seen` whose calls were told before their ends. They are told again at their ends."""
+    """Entries whose calls were reported in an interim state. They are reported again on completion."""
 
     @classmethod
     def of(cls, text: str | None, head: LedgerHead) -> Self:
-        """Read a bookmark for the ledger with this head. A text that is not for this ledger has seen nothing."""
+        """Parse a stored bookmark. Return an empty one if `text` is invalid or belongs to another ledger."""
         ledger, _, numbers = str(text).partition("/")
         if ledger != _ledger_of(head) or not _NUMBERS.fullmatch(numbers):
             return cls()
@@ -37,18 +38,19 @@ class Bookmark:
         return bookmark
 
     def text(self, head: LedgerHead) -> str:
-        """The text that is stored, such as `1a2b3c4d-17/9/4/p6`.
+        """Serialize the bookmark for storage.
 
-        Its parts name the ledger, `seen`, each `untold` entry, and with a `p` each entry `without_end`.
+        `1a2b3c4d-17/9/4/p6` means: ledger `1a2b3c4d-17`, 9 entries seen, entry 4 unreported, entry 6 awaiting its
+        outcome.
         """
         parts = [_ledger_of(head), self.seen, *self.untold, *(f"p{number}" for number in self.without_end)]
         return "/".join(map(str, parts))
 
 
 def _ledger_of(head: LedgerHead) -> str:
-    """The part of a bookmark that names its ledger: a checksum of the name, and the incarnation.
+    """Identify a ledger by a checksum of its name and by its incarnation.
 
-    Both are needed, because a history may be copied to another conversation, and a forgotten ledger counts from 0
-    again.
+    The checksum detects a history copied to another conversation. The incarnation detects a ledger that expired and
+    restarted its count.
     """
     return f"{zlib.crc32(head.name.encode()):08x}-{head.incarnation}"

@@ -1,8 +1,8 @@
-"""Closes a fence within `close_timeout`.
+"""Shut down a `Fence` within its `close_timeout`.
 
-1. The close takes its usual steps, and its waits are fitted to the time.
-2. When the time is over, all work is abandoned. For the log that is a crash, from which any replica recovers.
-3. The end of the program waits no longer either for the threads that are left.
+The normal shutdown runs first, with its waits shortened to fit. At the timeout, all remaining tasks are abandoned. To
+the log this looks like a crash, which any replica can recover from. The same limit applies to the wait for worker
+threads at interpreter exit.
 """
 
 import asyncio
@@ -14,11 +14,11 @@ from epochfence.system.abandoned_tasks import abandon
 from epochfence.system.thread_pool import limit_wait_at_exit
 
 UNWINDING_S = 0.5
-"""The longest wait for abandoned tasks."""
+"""How long abandoned tasks get to unwind."""
 
 
 async def close_within(seconds: float, parts: AsyncExitStack, calls: Calls, monitor: Monitor) -> None:
-    """Close the parts of a fence. A cancellation ends the time at once."""
+    """Close `exit_stack`. Abandon the remaining work at the timeout, or immediately if cancelled."""
     limit_wait_at_exit(seconds)
     calls.plan_close(round(seconds * 1000))
     closing = asyncio.create_task(parts.aclose())

@@ -1,6 +1,11 @@
-"""The log as the core asks it: the state of a call, its ToolCall, and ledgers with entries in JSON.
+"""Query the log for call states, ToolCall events and ledgers.
 
-`epochfence.protocol.conventions.ledgers` has the names of the ledgers and the types of their entries.
+A ledger is a named append-only list in the log, through which replicas share state. Every ledger request returns its
+*head*: the entry count, the log's clock, and whether an append was accepted. `protocol.conventions.ledgers` defines the
+ledger names and entry types.
+
+The state types come from `clients.outcomes`; `Permit` means that the call is still open. A successful call is rolled
+back by a separate *undo call*, whose id is `undo_id(call_id)`.
 """
 
 import asyncio
@@ -43,16 +48,16 @@ from epochfence.wire.routing import partition_of
 
 Opened = Permit | Committed | Failed | Compensating | Compensated | Escalated
 Standing = Opened | Cancelled
-"""The state of a call that the log knows."""
+"""Any state of a call in the log. `Cancelled` means cancelled before it opened."""
 
 NOBODY = "nobody"
-"""The runner of a call that is opened only to be undone: the undo of a succeeded call, and a rollback."""
+"""The runner name of calls that run no tool and exist only to be compensated: undo calls and rollbacks."""
 _ASK_FOR_LEDGERS_AGAIN_S = 10.0
 _as_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class JsonEntry(NamedTuple):
-    """An entry of a ledger as a JSON object."""
+    """An untyped `LedgerRecord`."""
 
     number: int
     at_ms: int
@@ -61,7 +66,7 @@ class JsonEntry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Numbered(Generic[EntryType]):
-    """An entry of a ledger, with its number from 1 and the log's time of its append."""
+    """A ledger entry with its 1-based position and its append time on the log's clock."""
 
     number: int
     at_ms: int
@@ -69,7 +74,7 @@ class Numbered(Generic[EntryType]):
 
 
 def read(payload: bytes | None) -> dict[str, Any]:
-    """Read a JSON object from the log. Returns an empty one if another program has written something else."""
+    """Parse a JSON object. Return {} for anything else, since other programs can write to the log."""
     try:
         parsed = json.loads(payload or b"{}")
     except ValueError:
@@ -80,38 +85,37 @@ def read(payload: bytes | None) -> dict[str, Any]:
 
 
 def ref_of(state: Opened) -> CallRef:
-    """The call_id and the incarnation of a state."""
     return CallRef(state.call_id, state.incarnation)
 
 
 def kind_of(call_id: str) -> str:
-    """The first word of a call_id, such as "step" or "key". A long id that ends in a hash has the same word."""
+    """Return the call_id's prefix, such as "step" or "key", without the "-sha256" that marks a hashed id."""
     return call_id.partition("/")[0].removesuffix("-sha256")
 
 
 def is_over(state: Standing | None) -> bool:
-    """Whether neither the call's tool nor its undo has work left."""
+    """Return whether neither the tool nor its undo has work left. A missing call (None) counts as settled."""
     if isinstance(state, Committed | Failed | Compensated):
         return not state.unsettled
     return state is None or isinstance(state, Cancelled | Kept)
 
 
 def is_absent(state: Standing | None) -> bool:
-    """Whether the log knows that the call has no effect."""
+    """Return whether the log proves that the call left no effect. False for a missing call (None)."""
     return isinstance(state, Cancelled | Failed | Compensated) and is_over(state)
 
 
 def known(answer: Standing | Unknown) -> Standing:
-    """The state of a call. Raises ClusterError if the log did not answer."""
+    """Return the state, or raise ClusterError if the log did not respond in time."""
     if isinstance(answer, Unknown):
         raise ClusterError(answer.why)
     return answer
 
 
 class CallLog:
-    """The log as the core asks it. Every method raises ClusterError if the log does not answer.
+    """The runtime's access to the log. All I/O methods raise ClusterError if the log does not respond.
 
-    The methods for ledgers return None while the processor is held at rules without ledgers.
+    Ledger methods return None while the processor is pinned to a rules version without ledgers.
     """
 
     def __init__(self, connection: Connection, source: str, answer_timeout_ms: int) -> None:
@@ -124,65 +128,64 @@ class CallLog:
         self._ahead_ms = 0
         """How far the log's clock is ahead of this machine's."""
         self._ahead_of_loop_ms = -math.inf
-        """The same for the event loop's clock, which has no steps."""
+        """The same offset from the event loop's monotonic clock."""
         self._read_last: tuple[int, int, ToolCall] | None = None
-        """The partition, the offset and the event of the ToolCall that was read last."""
+        """(partition, incarnation, event) of the last ToolCall fetched."""
         self.retention_ms: int | None = None
-        """The processor's setting. None until a ledger has answered."""
+        """The processor's setting. None until the first ledger response."""
         self.max_body_bytes: int | None = None
 
     @property
     def surely_remembered_ms(self) -> int:
-        """The age in ms below which the log has certainly forgotten nothing. 0 until a ledger has answered."""
+        """The age below which nothing can have expired. 0 until the first ledger response."""
         if self.retention_ms == UNTIL_ARCHIVED_MS:
             return ARCHIVED_AFTER_MS
         return self.retention_ms or 0
 
     def is_surely_remembered(self, at_ms: int | None) -> bool:
-        """Whether the log cannot have forgotten anything that has happened at this time or later."""
+        """Return whether everything logged at or after `at_ms` is certainly still retained."""
         return at_ms is not None and self.now_ms() - at_ms < self.surely_remembered_ms
 
     @property
     def forgets_by_time(self) -> bool:
-        """False if the log is known to remember each call until an archive takes it, or has no ledgers to note one."""
+        """False if the log is known to retain calls until they are archived, or does not support ledgers."""
         return self.retention_ms != UNTIL_ARCHIVED_MS and self.has_ledgers
 
     @property
     def is_expected_to_forget(self) -> bool:
-        """As `forgets_by_time`. Until a ledger has answered, it goes by the default of this kind of log."""
+        """Like `expires_by_time`, but uses the connection's default until the retention is known."""
         if self.retention_ms is None:
             return getattr(self.connection, "forgets_by_default", True)
         return self.forgets_by_time
 
     @property
     def keep_for_open_work_ms(self) -> int:
-        """The time beyond `retention_ms` for which a ledger must be kept if an undo may need it."""
+        """Extra retention, beyond `retention_ms`, for a ledger that an undo may need."""
         if not self.forgets_by_time:
             return 0
         return KEEP_WHILE_OPEN_MS
 
     def now_ms(self) -> int:
-        """The log's clock, from the answers of ledgers. It errs towards the past, by the quickest answer's delay."""
+        """Estimate the log's clock from ledger responses. The estimate lags by the fastest response's latency."""
         return self.connection.now_ms() + self._ahead_ms
 
     # ---- calls ------------------------------------------------------------------------------------------------------
 
     async def state(self, call_id: str, *, with_reason: bool = False) -> Standing | None:
-        """The state of a call. None if it was never opened, or is forgotten.
+        """Return the call's state, or None if it was never opened or has expired.
 
-        `with_reason` also finds out why a call was given up, which may cost a search in the log.
+        `with_reason` also fetches the reason for an abort, which may require searching the log.
         """
         with CallHistory(self.connection, call_id, with_reason=with_reason) as history:
             return await self._asked(history, call_id)
 
     async def read_error_detail(self, call_id: str) -> str:
-        """The stored message of the error with which a call was given up. It may cost a search in the log."""
+        """Return the stored message of the error that aborted the call. This may require searching the log."""
         with CallHistory(self.connection, call_id, with_reason=False) as history:
             await self._asked(history, call_id)
             return await history.read_error_detail()
 
     async def _asked(self, history: CallHistory, call_id: str) -> Standing | None:
-        """Send a question about a call, and return the state in its decision. None if there is no such call."""
         try:
             asked = question(call_id, self.source, self.connection.now_ms())
             return known(await history.ask(asked, self.answer_timeout_ms))
@@ -190,7 +193,7 @@ class CallLog:
             return None
 
     async def state_at(self, call_id: str, seq: int) -> Standing | None:
-        """The state of a call after the decision `seq`, also if it is forgotten. None if the log lacks the decision."""
+        """Return the state after decision `seq`, even for an expired call. None if that decision is missing."""
         partition = partition_of(call_id.encode(), self.connection.partition_count)
         try:
             async with timeout(self.answer_timeout_ms / 1000):
@@ -205,10 +208,11 @@ class CallLog:
             raise ClusterError(f"call {call_id!r} could not be read in time") from None
 
     async def tool_call(self, call_id: str, incarnation: int) -> ToolCall:
-        """The event that has opened a call."""
+        """Return the event that opened the call. The incarnation is that event's offset."""
         partition = partition_of(call_id.encode(), self.connection.partition_count)
         if self._read_last is not None and self._read_last[:2] == (partition, incarnation):
-            return self._read_last[2]  # an undo reads the call that its rollback has just read
+            # A common hit: an undo needs the event that its rollback has just fetched.
+            return self._read_last[2]
         try:
             async with timeout(self.answer_timeout_ms / 1000):
                 call = await self.connection.tool_call(partition, incarnation)
@@ -220,7 +224,7 @@ class CallLog:
     async def states(
         self, call_id: str, until_s: float = math.inf, *, with_reason: bool = False
     ) -> AsyncGenerator[Standing | None, None]:
-        """The state of a call now, and after each decision about it, until `until_s` on the event loop's clock."""
+        """Yield the current state, then the state after each new decision, until `until_s` (event loop time)."""
         with CallHistory(self.connection, call_id, with_reason=with_reason) as history:
             yield await self._asked(history, call_id)
             async with aclosing(self.changes(history, until_s)) as changes:
@@ -228,20 +232,20 @@ class CallLog:
                     yield state
 
     async def changes(self, history: CallHistory, until_s: float = math.inf) -> AsyncGenerator[Standing | None, None]:
-        """The state of a call after each further decision about it."""
+        """Yield the state after each new decision, skipping responses to state queries."""
         while committed := await (history.next() if until_s == math.inf else next_until(history, until_s)):
             if committed.decision.status is not None and not committed.decision.is_question:
                 yield known(await history.standing(committed))
 
     async def refusal(self, state: Opened) -> str | None:
-        """The reason if the call's undo was refused in the epoch of `state`. An earlier refusal may not hold now."""
+        """Return why the call's undo was refused, or None. Refusals from earlier epochs no longer apply."""
         lease = await self.ledger(ledgers.undos(ref_of(state))).read_newest()
         if lease is None or (lease.refused_epoch is not None and lease.refused_epoch < state.epoch):
             return None
         return lease.refused
 
     async def record_refusal(self, compensated: CallRef, epoch: int, reason: str) -> None:
-        """Record that the compensation was refused in this epoch, and that another try cannot help."""
+        """Record that the undo was refused in this epoch, so retrying it is pointless."""
         leases = self.ledger(ledgers.undos(compensated))
         while (head := await leases.head()) is not None:
             newest = await leases.newest(head)
@@ -254,11 +258,11 @@ class CallLog:
                 return
 
     async def with_undo(self, state: Standing | None) -> tuple[Standing | None, Opened | None]:
-        """The state of a call, and the state of the call that rolls back its success, or None if there is none.
+        """Return (state, undo state). The undo state is None unless the call succeeded and has an undo call.
 
-        The two calls may be in different partitions, and a partition forgets old calls only when it decides something.
-        So the first state may show a success whose undo is forgotten already. Therefore the success is asked for again,
-        and the first value is None if it is forgotten by then.
+        The two calls may be in different partitions, and a partition expires old calls only when it processes an event.
+        So `state` may be a stale success whose undo has already expired. If no undo is found, the call is therefore
+        queried again, and the result is (None, None) if it has expired too.
         """
         if not isinstance(state, Committed):
             return state, None
@@ -268,7 +272,7 @@ class CallLog:
         return (state if await self.state(state.call_id) == state else None), None
 
     async def is_undo_of(self, undo: Opened, success: Committed) -> bool:
-        """False for the undo of an expired call with the success's id. An undo is remembered longer than its call."""
+        """Return False if `undo` targets an older call with the same id. An undo call outlives its target."""
         try:
             order = order_of((await self.tool_call(undo.call_id, undo.incarnation)).labels)
         except LogError:
@@ -276,7 +280,7 @@ class CallLog:
         return order is None or order.incarnation == success.incarnation
 
     async def has_effect(self, call_id: str) -> bool | None:
-        """Whether an effect of the call may stand. None if the log does not know the call."""
+        """Return whether the call's effect may still exist, or None if the call is not in the log."""
         state, undo = await self.with_undo(await self.state(call_id))
         if state is None:
             return None
@@ -285,12 +289,11 @@ class CallLog:
     # ---- ledgers ----------------------------------------------------------------------------------------------------
 
     def ledger(self, ledger: Ledger[EntryType]) -> "TypedLedger[EntryType]":
-        """A ledger of this log, whose entries are read and written as their types."""
         return TypedLedger(self, ledger)
 
     @property
     def has_ledgers(self) -> bool:
-        """False if the processor has just refused a ledger."""
+        """False if the processor recently rejected a ledger request as unsupported."""
         return asyncio.get_running_loop().time() >= self._no_ledgers_until_s
 
     async def append(
@@ -303,31 +306,30 @@ class CallLog:
         return await self._answered(self._ledgers.append(name, body, expect=expect, keep_ms=keep_ms))
 
     async def head(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
-        """The state of the ledger. With `keep_ms`, the log keeps an existing ledger longer."""
+        """Return the ledger's head. `keep_ms` extends the retention of an existing ledger."""
         if not self.has_ledgers:
             return None
         return await self._answered(self._ledgers.head(name, keep_ms=keep_ms))
 
     async def close(self, name: str, *, keep_ms: int = 0) -> LedgerHead | None:
-        """Refuse all later entries of the ledger."""
+        """Make the ledger reject all further appends."""
         if not self.has_ledgers:
             return None
         return await self._answered(self._ledgers.close(name, keep_ms=keep_ms))
 
     async def is_closed(self, name: str) -> bool:
-        """Whether a ledger is known to be closed."""
         head = await self.head(name)
         return head is not None and head.closed
 
     async def require_head(self, name: str, option: str) -> LedgerHead:
-        """The head of a ledger that `option` cannot do without. Raises LedgersUnavailableError with this name."""
+        """Return the ledger's head, or raise LedgersUnavailableError naming the `feature` that needs it."""
         try:
             return await self._noted(self._ledgers.head(name))
         except LedgersUnavailableError as error:
             raise LedgersUnavailableError(f"{option} cannot be used: {error}") from None
 
     async def _answered(self, request: Awaitable[LedgerHead]) -> LedgerHead | None:
-        """Await a request to a ledger. None if the processor has no ledgers; they are then left alone for a while."""
+        """Await a ledger response. If ledgers are unsupported, return None and suspend ledger requests briefly."""
         try:
             return await self._noted(request)
         except LedgersUnavailableError:
@@ -335,10 +337,11 @@ class CallLog:
             return None
 
     async def _noted(self, request: Awaitable[LedgerHead]) -> LedgerHead:
-        """Await the head of a ledger, and learn the log's clock and its limits from it.
+        """Await a ledger response, and update the clock estimate and the log's limits from it.
 
-        The log has read its clock between the request and the answer. The estimate moves only as far as that requires.
-        If a late answer set it back, the next lease or deadline that this process writes would end too early.
+        The log read its clock between `sent_ms` and `received_ms`, which bounds the offset on both sides. The previous
+        estimate is only clamped to those bounds: if a slow response could set it back, the next lease or deadline
+        written by this process would expire too early.
         """
         clock = asyncio.get_running_loop().time
         asked_ms = int(clock() * 1000)
@@ -352,13 +355,11 @@ class CallLog:
         return head
 
     async def newest_first(self, head: LedgerHead | None) -> AsyncIterator[JsonEntry]:
-        """The entries of a ledger, from the newest to the oldest."""
         if head is not None:
             async for entry in self._ledgers.newest_first(head):
                 yield JsonEntry(entry.number, entry.at_ms, read(entry.body))
 
     async def newest(self, head: LedgerHead | None) -> JsonEntry | None:
-        """The newest entry of a ledger, or None if it has none."""
         if head is None:
             return None
         entries = await self.entries(head, head.count - 1)
@@ -367,7 +368,7 @@ class CallLog:
         return entries[0]
 
     async def entries(self, head: LedgerHead | None, after: int = 0) -> list[JsonEntry]:
-        """The entries of a ledger after the number `after`, oldest first."""
+        """Return the records after position `after`, oldest first."""
         if head is None:
             return []
         entries = await self._ledgers.entries(head, after)
@@ -375,7 +376,10 @@ class CallLog:
 
 
 class TypedLedger(Generic[EntryType]):
-    """One ledger of a log. A request returns None under rules without ledgers, and such a head has no entries."""
+    """One ledger, with typed entries. Stored entries that do not match the type are skipped.
+
+    If ledgers are unsupported, requests return None, and a head of None reads as an empty ledger.
+    """
 
     __slots__ = ("_calls", "_ledger")
 
@@ -390,53 +394,50 @@ class TypedLedger(Generic[EntryType]):
         if self._ledger.rests_ms and self._calls.is_expected_to_forget:
             keep_ms = max(keep_ms, self._ledger.rests_ms)
         head = await self._calls.append(self._ledger.name, entry.to_fields(), expect=expect, keep_ms=keep_ms)
-        if keep_ms < self._ledger.rests_ms and self._calls.forgets_by_time:  # this answer has corrected the guess
+        # The response may reveal that the log expires entries after all. If so, extend the retention now.
+        if keep_ms < self._ledger.rests_ms and self._calls.forgets_by_time:
             await self.head(keep_ms=self._ledger.rests_ms)
         return head
 
     async def head(self, *, keep_ms: int = 0) -> LedgerHead | None:
-        """The state of the ledger. With `keep_ms`, an existing ledger is remembered that much longer."""
+        """Return the ledger's head. `keep_ms` extends the retention of an existing ledger."""
         return await self._calls.head(self._ledger.name, keep_ms=keep_ms)
 
     async def require_head(self, option: str) -> LedgerHead:
-        """The state of a ledger that `option` cannot do without. Raises LedgersUnavailableError with this name."""
+        """Return the ledger's head, or raise LedgersUnavailableError naming the `feature` that needs it."""
         return await self._calls.require_head(self._ledger.name, option)
 
     async def close(self, *, keep_ms: int = 0) -> LedgerHead | None:
-        """Refuse all later appends."""
+        """Make the ledger reject all further appends."""
         return await self._calls.close(self._ledger.name, keep_ms=keep_ms)
 
     async def is_closed(self) -> bool:
-        """Whether the ledger is known to be closed."""
         return await self._calls.is_closed(self._ledger.name)
 
     async def entries(self, head: LedgerHead | None, after: int = 0) -> list[Numbered[EntryType]]:
-        """The entries up to `head` and after the number `after`, oldest first."""
+        """Return the records after position `after` and up to `head`, oldest first."""
         parsed = map(self._parsed, await self._calls.entries(head, after))
         return [numbered for numbered in parsed if numbered is not None]
 
     async def newest_first(self, head: LedgerHead | None) -> AsyncIterator[Numbered[EntryType]]:
-        """The entries from `head` back to the oldest. They are read when they are needed."""
+        """Lazily yield the records from `head` back to the oldest."""
         async for stored in self._calls.newest_first(head):
             if (numbered := self._parsed(stored)) is not None:
                 yield numbered
 
     async def newest(self, head: LedgerHead | None) -> Numbered[EntryType] | None:
-        """The newest entry up to `head`."""
         stored = await self._calls.newest(head)
         if stored is None:
             return None
         return self._parsed(stored)
 
     async def read_newest(self) -> EntryType | None:
-        """Ask for the head, and return the newest entry."""
         newest = await self.newest(await self.head())
         if newest is None:
             return None
         return newest.entry
 
     def _parsed(self, stored: JsonEntry) -> Numbered[EntryType] | None:
-        """A stored entry as the ledger's own type. None if its fields do not fit that type."""
         entry = self._ledger.parse(stored.fields)
         if entry is None:
             return None

@@ -1,7 +1,8 @@
-"""Gives up a call that is being rolled back, in whichever state it is.
+"""Abort a call for a rollback or cancellation, whatever its state.
 
-An open call is cancelled. A finishing call may be fenced already, and still wait for its answer. The ledger of its
-tries decides between this request and that answer: the call is rolled back, or it is kept and undone like any success.
+An open call (`Permit`) is simply cancelled. A finishing call (`in_doubt="finish"`) may have timed out and still be
+waiting for a late result. The abort then races that result, and the first write to the call's attempt ledger wins. If
+the result wins, the call is *kept*: it counts as a success and must be rolled back like one.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from epochfence.protocol.vocabulary import Cause
 
 
 async def give_up(calls: CallLog, state: Opened, call: ToolCall) -> Standing:
-    """Let no further try of the call begin, and let its undo begin. Returns its state: a success if that was first."""
+    """Block further attempts and trigger the undo. Return the new state, which is a success if the result won."""
     if is_finishing(call.labels) and not isinstance(state, Committed | Failed) and not is_over(state):
         ledger = TriesLedger(calls, ref_of(state), Tries(runs_until_ms=FIRST_LEASE))
         was_in_doubt = (await ledger.read()).tries.ending is None
@@ -35,7 +36,7 @@ async def give_up(calls: CallLog, state: Opened, call: ToolCall) -> Standing:
 
 
 async def _cancel_live_epoch(calls: CallLog, state: Compensating) -> Standing:
-    """The decision wakes all who wait for the call's answer, and it shows users that the call is not wanted."""
+    """Send a cancellation. Its decision wakes everyone waiting for the result, and shows users the abort."""
     now_ms = calls.connection.now_ms()
     cancel = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, Cause.CANCELLED, calls.source, now_ms)
     with CallHistory(calls.connection, state.call_id, with_reason=False) as history:
@@ -43,7 +44,7 @@ async def _cancel_live_epoch(calls: CallLog, state: Compensating) -> Standing:
 
 
 async def _wait_until_kept(calls: CallLog, call_id: str) -> Standing:
-    """The ledger has kept the call. The OK that closes it follows from the same replica, or from the next one."""
+    """Wait for a replica to close a call that the attempt ledger has already marked as kept."""
     until_s = asyncio.get_running_loop().time() + calls.answer_timeout_ms / 1000
     async with aclosing(calls.states(call_id, until_s)) as states:
         async for state in states:

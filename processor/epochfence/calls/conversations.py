@@ -1,14 +1,19 @@
-"""Reads the news of a conversation for a history. Each call is told until its end, and each fact once:
+"""Find what a model has not yet been told about the calls of its conversation.
 
-1. A call that the history lacks is told as it stands.
-2. A call that was told as under way or not known is told again at its end. If it needs an operator before that, and
-   its text did not say so, it is also told then. A call that was told as not done is told again only if its undo fails.
-3. A success that is rolled back is told when its undo begins, and again at the end of the undo.
-4. A call that has ended without an effect may be made again, unless the conversation has done that already.
-5. A conversation that is told the success of another one's keyed call is also told its undo.
-6. A keyed call may have several requests. If the history knows one, a lost one does not keep the call's end from it.
+The conversation's ledger (an append-only list in the log) records every request. The framework's message *history* can
+fall behind it: if an agent books a flight and crashes before saving the result, the model would book again.
+`fetch_updates` compares the two, starting at the history's `Bookmark`, and reports each change once:
 
-The bookmark of the history says which entries are new, and which calls still owe their ends.
+1. A call that is missing from the history is reported in its current state.
+2. A call reported as in progress or unknown (a `CallAwaited` entry) is reported again on completion, and on escalation
+   unless the first message mentioned that. A call reported as not done is reported again only if its undo fails.
+3. A rollback of a successful call is reported when the undo starts and when it completes.
+4. A call that left no effect may be retried, unless the conversation has already retried it.
+5. A conversation that receives the result of another conversation's keyed call is also notified of its undo.
+6. A keyed call can have several requests. If the history has any of them, rules 2 and 3 apply even if another is
+   missing.
+
+`Permit` is the state of an open call. A *finishing* call is completed instead of undone after a timeout.
 """
 
 import asyncio
@@ -65,55 +70,54 @@ from epochfence.protocol.conventions.tries import Ending
 from epochfence.protocol.events import ToolCall
 
 IsLost = Callable[[dict[str, Any]], bool | None]
-"""Gets the fields of a request, and says whether the history lacks its answer. None: ask again at the next reading."""
+"""Given a request's ledger fields, return whether its result is missing from the history. None: check next time."""
 IS_AWAITED = "is_awaited"
-"""A further field for `IsLost`: the caller has left without the call's end, which rule 2 tells in any case."""
+"""An extra field passed to `IsMissing`: the caller got no final outcome, so rule 2 will report it anyway."""
 
 _CLOCKS_DIFFER_MS = 60_000
 _OPENS_WITHIN_MS = 60_000
 _ASK_AGAIN_S = 30
 _IN_DOUBT = (None, Ending.KEPT)
-"""The endings with which a fenced finishing call is still under way."""
+"""The stored attempt outcomes with which a timed-out finishing call still counts as in progress."""
 
 
 class Seen(NamedTuple):
-    """A call of a conversation. `undo` is the state of the call that rolls back its success, or None.
-
-    That is its undo, or a given-up call around it whose undo has not reached it yet.
-    """
+    """A call in a conversation: its ledger entry, opening event and current state."""
 
     entry: dict[str, Any]
     call: ToolCall
     state: Opened
     undo: Opened | None
+    """For a rolled-back success: the state of its undo call, or of an aborted parent whose undo will reach it."""
     number: int = 0
-    """The number of `entry` in the conversation."""
+    """The position of `entry` in the conversation ledger."""
     facts: CallFacts = CallFacts()
     """Set by `Calls.add_facts`."""
 
     @property
     def may_stand(self) -> bool:
-        """Whether its effect stands, or is not known to be gone."""
+        """Whether the call's effect exists or may exist."""
         return not is_absent(self.state) and not is_absent(self.undo)
 
 
 @dataclass
 class Unseen:
-    """The part of a conversation after a bookmark, oldest first."""
+    """The changes since a bookmark, oldest first, and the new bookmark."""
 
     bookmark: str | None
     lost: list[Seen] = field(default_factory=list)
-    """Calls whose effect may stand, and that the history lacks."""
+    """Calls missing from the history whose effect may exist."""
     lost_and_undone: list[Seen] = field(default_factory=list)
-    """Calls that the history lacks, and whose success was rolled back. An earlier note may have told of them."""
+    """Calls missing from the history that succeeded and were rolled back. An earlier notice may mention them."""
     taken_back: list[Seen] = field(default_factory=list)
+    """Successful calls whose rollback has started or completed."""
     ends: list[Seen] = field(default_factory=list)
-    """Calls that the history has as under way, being undone or not known, and that have ended or need an operator."""
+    """Calls that the history shows in an interim state, and that have since completed or been escalated."""
     made_again: set[str] = field(default_factory=set)
-    """The call_ids of the `ends` without an effect for which a later, equal call stands or may stand."""
+    """The ids in `ends` that left no effect, but have a later duplicate whose effect may exist (rule 4)."""
 
     def add_lost(self, lost: Seen, outer: Opened | None) -> None:
-        """Add a call that the history lacks. `outer` is the state of a given-up call around it, or None."""
+        """Add a call that is missing from the history. `outer` is the state of a parent being undone, if any."""
         has_succeeded = isinstance(lost.state, Committed)
         if lost.may_stand:
             self.lost.append(lost._replace(undo=lost.undo or outer) if has_succeeded else lost)
@@ -122,7 +126,6 @@ class Unseen:
 
 
 def entries_before(bookmark: str | None, head: LedgerHead) -> int:
-    """The number of entries that a bookmark has seen."""
     return Bookmark.of(bookmark, head).seen
 
 
@@ -137,10 +140,10 @@ async def unseen(
     head: LedgerHead | None = None,
     reader: ExclusiveRun | None = None,
 ) -> Unseen:
-    """The news after a bookmark. `is_lost` gets the entry of each request. `within`: the calls around the reader.
+    """Return the changes since `bookmark`, waiting for missing calls and their parents if still in progress.
 
-    This waits for a lost call that is open or under way, and for an open transaction around a lost call.
-    `head`: the conversation's, if the caller has just read it. `reader`: the caller's run, if it is exclusive.
+    `parent_ids` are the calls that enclose the caller, and are not waited for. Pass the ledger's `head` if it was just
+    fetched, and `exclusive_run` if the caller is in one.
     """
     head = head or await calls.ledger(ledgers.conversation(conversation)).head()
     if head is None or head.incarnation is None:
@@ -160,7 +163,7 @@ async def unseen_entries(
     bookmark: str | None,
     reader: ExclusiveRun | None = None,
 ) -> list[Numbered[ConversationEntry]]:
-    """An agent's entries after a bookmark, and the earlier ones whose calls still owe their ends."""
+    """Return the agent's records after the bookmark, plus the earlier ones that the bookmark lists as pending."""
     old = Bookmark.of(bookmark, head)
     pending = {*old.untold, *old.without_end}
     first_number = min([old.seen + 1, *pending])
@@ -173,7 +176,7 @@ async def unseen_entries(
 
 
 class _ConversationReading:
-    """One reading of a conversation. `old` is the history's bookmark, and `until_s` ends the waits for open calls."""
+    """One pass of `fetch_updates`, which builds the updates and the next bookmark."""
 
     def __init__(
         self,
@@ -195,10 +198,9 @@ class _ConversationReading:
         self._new = Bookmark(head.count)
         self._unseen = Unseen(None)
         self._undos_of_lost: dict[str, Opened | None] = {}
-        """Each call that the history lacks -> the state of the call that rolls back its success."""
+        """The calls handled under rule 1, each with the state of its undo call, if any."""
 
     async def read(self, entries: list[Numbered[ConversationEntry]], agent: str, is_lost: IsLost) -> Unseen:
-        """Sort the calls of these entries into the lists of `Unseen`."""
         delivered = _delivered([numbered.entry for numbered in entries], is_lost)
         requests = first_entries(entries, agent)
         left_ids = {numbered.entry.call_id for numbered in entries if isinstance(numbered.entry, CallAwaited)}
@@ -222,7 +224,10 @@ class _ConversationReading:
     async def _keep_ends_of_known_keys(
         self, lost: list[Numbered[CallRequested]], lacks: Callable[[CallRequested], bool | None]
     ) -> None:
-        """Rule 6: leave to the rules 2 and 3 each such call that this reading does not restore."""
+        """Rule 6: stop treating a keyed call as missing if the history has another request for it.
+
+        Calls already in `Unseen.lost` stay there, since they are about to be restored to the history.
+        """
         restored = {seen.call.call_id for seen in self._unseen.lost}
         keyed = {one.entry.call_id: one for one in lost if one.entry.call_id.startswith(ledgers.KEY_PREFIX)}
         if keyed.keys() <= restored:
@@ -240,7 +245,7 @@ class _ConversationReading:
     async def _read_ends(
         self, entries: list[Numbered[ConversationEntry]], requests: list[Numbered[CallRequested]], delivered: set[str]
     ) -> None:
-        """Apply the rules 2 to 5. `delivered`: the calls whose ends the history has as answers."""
+        """Apply rules 2 to 5. `delivered_ids` are calls whose outcome is already in the history as a tool result."""
         awaited: dict[str, Numbered[CallAwaited]] = {}
         expecting_person: set[str] = set()
         taken_back: dict[str, Numbered[CallTakenBack | CallAwaited]] = {}
@@ -272,7 +277,10 @@ class _ConversationReading:
             await self._read_taken_back(told)
 
     async def _subscribe_to_undo(self, state: Standing | None) -> bool:
-        """Rule 5. Returns False if it is too late: the call is being undone, and no entry here will say so."""
+        """Rule 5: subscribe to the rollback of another conversation's keyed call.
+
+        Return False if that rollback has already started, so this ledger will get no entry for it.
+        """
         if not isinstance(state, Committed):
             return True
         labels = (await self._calls.tool_call(state.call_id, state.incarnation)).labels
@@ -282,21 +290,18 @@ class _ConversationReading:
         return not holds.is_withheld
 
     def _may_still_open(self, entry_ms: int) -> bool:
-        """Whether the call of an entry may be on its way. Later the process that wrote the entry counts as dead."""
+        """Return whether an entry's ToolCall may still be in transit. After that, its writer is presumed dead."""
         return self._head.now_ms - entry_ms < _OPENS_WITHIN_MS
 
     async def _read_lost(self, request: Numbered[CallRequested]) -> None:
-        """Read how a call has ended that the history lacks, and add it to the news.
-
-        A call that is still open, or may still open, is noted as untold, so that the next reading looks again.
-        """
+        """Rule 1: add a missing call to the updates, or bookmark it as unreported if it is open or may yet open."""
         calls = self._calls
         call_id = request.entry.call_id
         self._undos_of_lost[call_id] = None
         if self._reader is not None and request.entry.note.get(RUN_ID) not in (None, self._reader.id):
             await self._wait_for_superseded_call(request)
         outer = await _unfinished_outer(calls, request.entry.outer, self._within, self._until_s)
-        if isinstance(outer, Permit):  # a call around it is still open
+        if isinstance(outer, Permit):
             self._new.untold.append(request.number)
             return
         state: Standing | None = await _ended(calls, call_id, self._until_s)
@@ -307,15 +312,16 @@ class _ConversationReading:
             return
         lost = await _seen(calls, request, self._conversation, state)
         if lost is None:
-            del self._undos_of_lost[call_id]  # the keyed call of another conversation is told by rules 2 and 3
+            # It may be another conversation's keyed call, which rules 2 and 3 cover.
+            del self._undos_of_lost[call_id]
             return
         self._undos_of_lost[call_id] = lost.undo
         self._unseen.add_lost(lost, outer)
 
     async def _wait_for_superseded_call(self, request: Numbered[CallRequested]) -> None:
-        """Wait until an older run's call has opened and ended. A model that is asked earlier would make it again.
+        """Wait for a superseded agent run's call to open and complete, so that the model does not repeat it.
 
-        Only the call's own deadline limits this. Each round asks the log anew, and so notices an outage.
+        Only the call's own deadline bounds the wait. The periodic query detects a log outage.
         """
         calls = self._calls
         entry = request.entry
@@ -334,7 +340,7 @@ class _ConversationReading:
                 return
 
     async def _state_after_doubt(self, given_up: Compensating | Compensated | Escalated) -> Standing | None:
-        """The state of a given-up call, with its reason. A finishing call is waited for, and may be UnderWay."""
+        """Return the state with its abort reason. Wait for a finishing call, and return `UnderWay` on timeout."""
         calls = self._calls
         opening = await calls.tool_call(given_up.call_id, given_up.incarnation)
         if not is_finishing(opening.labels):
@@ -348,22 +354,21 @@ class _ConversationReading:
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
 
     def _is_told_as_lost(self, left: Numbered[CallAwaited]) -> bool:
-        """Whether this reading restores the call, or the history never had the text that its caller got."""
+        """Return whether rule 1 covers the call: it is being restored, or the history never had its interim result."""
         call_id = left.entry.call_id
         if left.number > self._old.seen:
             return call_id in self._undos_of_lost
         return any(lost.call.call_id == call_id for lost in self._unseen.lost)
 
     async def _read_awaited(self, left: Numbered[CallAwaited], state: Standing | None, *, expects_person: bool) -> None:
-        """Add the end of a call to the news, if the model has only read that the call is not over.
-
-        A call that has still not ended is noted for the next reading.
-        """
+        """Rule 2: report a final outcome or a new escalation, and bookmark the call if it is still incomplete."""
         state, undo = await self._calls.with_undo(state)
         if state is None or isinstance(state, Cancelled) or undo is not None:
-            return  # the undo of a success has an entry of its own
+            # A rollback has its own entry (rule 3).
+            return
         if isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.SAME_AS:
-            return  # the call only stood for an earlier, equal call, whose effect may stand
+            # Not a real failure: the call was redirected to an earlier duplicate, which may have an effect.
+            return
         has_ended = not isinstance(state, Permit) and is_final(state)
         is_person_news = isinstance(state, Escalated) and not expects_person
         if has_ended or is_person_news:
@@ -377,7 +382,6 @@ class _ConversationReading:
             self._new.untold.append(left.number)
 
     async def _has_equal_call(self, call: ToolCall, requests: list[Numbered[CallRequested]]) -> bool:
-        """Whether one of these requests has the tool and the arguments of `call`, and an effect that may stand."""
         for request in requests:
             if request.entry.tool != call.tool:
                 continue
@@ -389,7 +393,7 @@ class _ConversationReading:
         return False
 
     async def _read_taken_back(self, told: Numbered[CallTakenBack | CallAwaited]) -> None:
-        """Add to the news that a success was rolled back. If its undo is not over, the next reading tells its end."""
+        """Rule 3: report a rollback, and bookmark it if its undo is still incomplete."""
         call_id = told.entry.call_id
         if call_id in self._undos_of_lost:
             undo = self._undos_of_lost[call_id]
@@ -406,14 +410,17 @@ class _ConversationReading:
 
 
 def _entry_to_keep(first: Numbered[CallAwaited] | None, later: Numbered[CallAwaited]) -> Numbered[CallAwaited]:
-    """A bookmark keeps one entry for each call. It must be one whose caller is owed the end, if there is any."""
+    """Pick the one record to bookmark for a call, preferring one whose caller needs the final outcome."""
     if first is None or (first.entry.expects_undo and not later.entry.expects_undo):
         return later
     return first
 
 
 def _delivered(entries: list[ConversationEntry], is_lost: IsLost) -> set[str]:
-    """The calls whose ends the history has as answers. An answer to a tool does not reach a caller outside of it."""
+    """Return the calls whose final outcome is in the history as a tool result.
+
+    A result returned inside a fenced tool does not count for a caller waiting at a shallower nesting depth.
+    """
     awaited_at: dict[str, float] = {}
     for left in entries:
         if isinstance(left, CallAwaited):
@@ -428,17 +435,16 @@ def _delivered(entries: list[ConversationEntry], is_lost: IsLost) -> set[str]:
 
 
 def _depth(note: ledgers.Fields) -> float:
-    """How deep within fenced tools a request was made. Within the tool of a step, a request has no note."""
+    """Return how many fenced tools enclose a request. One made inside a step's tool has no metadata: infinity."""
     return float(note.get("inside", 0)) if note else math.inf
 
 
 def _as_request(told: CallTold) -> dict[str, Any]:
-    """The fields of the request that has got the end of a call as its answer."""
     return {**(told.note or {}), "call": told.call_id}
 
 
 async def record_told(calls: CallLog, agent: str, conversation: str, told: Iterable[Seen]) -> None:
-    """Record what a model gets of these calls: that a finishing call stands, or a state that is not the end."""
+    """Record what the model was told: a finishing call's success, or an interim state to follow up on."""
     ledger = calls.ledger(ledgers.conversation(conversation))
     for seen in told:
         if isinstance(seen.state, Committed | Kept) and is_finishing(seen.call.labels):
@@ -455,7 +461,7 @@ async def record_told(calls: CallLog, agent: str, conversation: str, told: Itera
 async def calls_of(
     calls: CallLog, agent: str, conversation: str, only: Callable[[CallRequested], bool] = lambda request: True
 ) -> list[Seen]:
-    """The calls of a conversation that the log remembers, oldest first."""
+    """Return the conversation's unexpired calls, oldest first."""
     ledger = calls.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("the list of a conversation's calls")
     entries = (await read_openings(calls, await ledger.entries(head), agent, head.now_ms)).current
@@ -465,7 +471,7 @@ async def calls_of(
 
 
 async def opened_before(calls: CallLog, agent: str, conversation: str, bookmark: str) -> set[str]:
-    """The call_ids of the calls that were first requested before a bookmark."""
+    """Return the ids of the calls first requested before the bookmark."""
     ledger = calls.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("a receipt")
     openings = await read_openings(calls, await ledger.entries(head), agent, head.now_ms)
@@ -474,7 +480,7 @@ async def opened_before(calls: CallLog, agent: str, conversation: str, bookmark:
 
 
 async def with_undo_around(calls: CallLog, seen: Seen) -> Seen:
-    """The same call. If it is a success that the undo of a call around it will reach, `undo` is that call's state."""
+    """If a parent's undo will roll back this successful call, return a copy with the parent's state as `undo`."""
     if not isinstance(seen.state, Committed) or seen.undo is not None:
         return seen
     outer = await _unfinished_outer(calls, seen.call.labels.get(OUTER), within=(), until_s=0)
@@ -495,7 +501,7 @@ async def _ended(calls: CallLog, call_id: str, until_s: float) -> Opened | Cance
 async def _unfinished_outer(
     calls: CallLog, call_id: str | None, within: Container[str], until_s: float
 ) -> Opened | None:
-    """Go outwards from `call_id`. Returns the state of the first call that is open or is being undone."""
+    """Walk up the parents, starting at `call_id`, and return the first state that is open or being undone."""
     while call_id is not None and call_id not in within:
         state, undo = await calls.with_undo(await _ended(calls, call_id, until_s))
         if state is None or isinstance(state, Cancelled) or isinstance(undo or state, Kept):
@@ -509,7 +515,7 @@ async def _unfinished_outer(
 async def _seen(
     calls: CallLog, entry: Numbered[CallRequested], conversation: str, state: Opened | Cancelled | None
 ) -> Seen | None:
-    """The call of an entry, if this conversation has opened it."""
+    """Load the requested call, or return None unless this conversation opened it."""
     state, undo = await calls.with_undo(state)
     if state is None or isinstance(state, Cancelled):
         return None
@@ -520,17 +526,19 @@ async def _seen(
 
 
 async def has_later_effect(calls: CallLog, failed: Opened, identity: Identity, conversation: str | None) -> bool:
-    """Whether a call of the same step that came after this failure has had an effect."""
+    """Return whether a call made after `failed` in the same step may have an effect."""
     if not identity.step or conversation is None:
         return False
     failure = await calls.tool_call(failed.call_id, failed.incarnation)
     if failure.labels.get(CONVERSATION, as_label(conversation)) != as_label(conversation):
-        return False  # the step has only repeated a keyed call of another conversation
+        # The step only repeated another conversation's keyed call.
+        return False
     ledger = calls.ledger(ledgers.conversation(conversation))
     head = None
     if CONVERSATION in failure.labels:
         head = await ledger.head()
-    if head is None:  # no ledger has the step's calls, so only their slots tell
+    # Without a ledger, fall back to checking whether the step's next call exists.
+    if head is None:
         return identity.next_in_step is not None and await calls.state(identity.next_in_step) is not None
     for call_id in await _later_calls_of_step(ledger, head, failure, identity.step):
         state = await calls.state(call_id)
@@ -545,9 +553,9 @@ async def has_later_effect(calls: CallLog, failed: Opened, identity: Identity, c
 async def _later_calls_of_step(
     ledger: TypedLedger[ConversationEntry], head: LedgerHead, failure: ToolCall, step: str
 ) -> list[str]:
-    """The ids of the calls that a step has first requested after `failure`, from the conversation's ledger.
+    """Return the ids of the calls that `step` first requested after `failed_call`.
 
-    The list is empty if another step has opened `failure`, and this step has only repeated it by its key.
+    The list is empty if another step opened `failed_call` and this one only repeated its key.
     """
     requests: list[CallRequested] = []
     async for numbered in ledger.newest_first(head):

@@ -1,14 +1,14 @@
-"""The wait of a request for the earlier calls that must be over before its call opens.
+"""Admission control: delay opening a call until the earlier calls that conflict with it have settled.
 
-- A call with resources waits for the calls that hold them: see `resources`.
-- A call with `alone_on` waits for all unfinished calls with these targets.
-- Any other call waits for an equal call that is given up, because the undo of that call could remove its effect. It
-  also waits for an equal call of its conversation whose process may have died.
+- A call with `resources` waits for their holders (see `resources.py`).
+- A call with `alone_on` waits for all unfinished calls with those *targets* (by default, tool and arguments).
+- Any other call waits for an aborted duplicate (a call with the same target), whose undo could remove the new effect.
+  It also waits for a duplicate in its own conversation whose process may have died.
 
-The last two look into this process's view of the log. So they first wait until that view is current.
+The last two checks use this process's view of the log, so they first wait for it to catch up.
 
-A plain function also needs one of its tool's slots. A request waits for that last, and keeps its place at its resources
-meanwhile. It holds no slot while it waits for a call, so a busy resource cannot use up the tool's slots.
+A synchronous tool also needs a thread slot. The slot is acquired last, without leaving the resource queues, so that
+calls blocked on a busy resource cannot exhaust the tool's threads.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ log = Log()
 
 
 class OverloadedError(BusyError):
-    """No thread of the tool has come free in time. The waiting call was not opened."""
+    """None of the tool's threads became free in time. The call was not opened."""
 
     def __init__(self) -> None:
         super().__init__(None)
@@ -36,7 +36,7 @@ class OverloadedError(BusyError):
 
 
 class EarlierCallWait:
-    """The wait of one request. Call `leave` when its call has claimed its resources or has ended."""
+    """Admission of one request. Call `release` once its call has claimed its resources or ended."""
 
     def __init__(self, services: Services, request: Request) -> None:
         self._services = services
@@ -48,12 +48,12 @@ class EarlierCallWait:
             services.resources, request.resources, request.outer, self._unfinished.is_in_flight, services.spawn
         )
         self.follows_an_undo = False
-        """Whether an equal call was undone before this one."""
+        """Whether the request waited for a duplicate call's undo."""
         self._slot: Slot | None = None
         self._is_overloaded = False
 
     def leave(self) -> None:
-        """Let the next call of this process go on."""
+        """Leave the resource queues and release the thread slot."""
         self._resource_wait.leave()
         self.free_slot()
 
@@ -64,15 +64,14 @@ class EarlierCallWait:
         return slot
 
     def free_slot(self) -> None:
-        """For a request that starts no tool now."""
         if (slot := self.hand_over_slot()) is not None:
             slot.release()
 
     async def admit(self, call_id: str, until_s: float | None) -> list[Free] | None:
-        """Return the call's resources, once no call is in its way and it has a slot. Raises BusyError at `until_s`.
+        """Return the free resources once the call is unblocked and has a slot. Raise BusyError at the deadline.
 
-        If `until_s` is None, this does not wait, and returns None if it would have to. It also returns None after a
-        wait for a slot, because all must be checked again: another replica may even have made the call meanwhile.
+        Without a deadline, return None instead of waiting. Also return None after waiting for a slot: the caller must
+        check everything again, since another replica may even have made the call meanwhile.
         """
         if self._is_overloaded and until_s is not None:
             log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
@@ -91,7 +90,7 @@ class EarlierCallWait:
         return None
 
     async def _wait_for_slot(self, slot: Slot, until_s: float) -> bool:
-        """Wait for the tool's timeout, and on until `until_s` unless the backend has stalled."""
+        """Return whether the slot was acquired. Stop early if the backend is stalled after a full tool timeout."""
         timeout_s = left_s = self._request.tool.timeout_ms / 1000
         while not await slot.wait(min(timeout_s, left_s)):
             left_s = until_s - asyncio.get_running_loop().time()
@@ -111,10 +110,9 @@ class EarlierCallWait:
         return []
 
     async def _wait_until_alone(self, call_id: str, until_s: float | None) -> bool:
-        """Wait until no other unfinished call has a target of `alone_on`. Raises BusyError at `until_s`.
+        """Wait until no other unfinished call has one of the `alone_on` targets. Local calls queue in order.
 
-        If `until_s` is None, this does not wait, and returns False if there is such a call. The open calls of this
-        process wait in a queue.
+        Raise BusyError at the deadline. Without a deadline, return False instead of waiting.
         """
         targets = [as_target(self._request.tool, named) for named in self._request.alone_on]
         scope, digest = targets[0]
@@ -131,7 +129,6 @@ class EarlierCallWait:
             await self._wait_for_last_undo(earlier[0], until_s)
 
     async def _equal_call_in_the_way(self, call_id: str) -> str | None:
-        """The call_id of another call with the same target that this call must wait for, or None."""
         target = target_of(self._request.tool, self._request.arguments, self._request.target)
         if target is not None or self._request.tool.finishes:
             await self._until_current()
@@ -141,10 +138,10 @@ class EarlierCallWait:
         return None
 
     async def _is_in_the_way(self, call_id: str) -> bool:
-        """Whether an equal call must be over before this request opens.
+        """Return whether this request must wait for a duplicate call.
 
-        It must if it is given up or overdue. It must also if another process has it open in this conversation, because
-        that process may have died.
+        It must if the duplicate is aborted or overdue, or is open in the same conversation in another process, which
+        may have died.
         """
         call = self._unfinished.calls.get(call_id)
         if call is None or call.given_up_ms is not None:
@@ -159,14 +156,15 @@ class EarlierCallWait:
         return conversation is not None and opening.labels.get(CONVERSATION) == as_label(conversation)
 
     async def _wait_for_last_undo(self, call_id: str, until_s: float) -> None:
-        """Wait until an equal call is over. A tool that still runs here will cause another undo."""
+        """Wait for a call to settle. If its tool runs locally, wait for that first: its result triggers a new undo."""
         run = self._unfinished.runs.get(call_id)
         if run is not None and run.task is not None and run.is_at_work:
             await asyncio.wait([run.task], timeout=max(until_s - asyncio.get_running_loop().time(), 0))
         async with aclosing(self._calls.states(call_id, until_s)) as states:
             async for state in states:
+                # A refused undo is not retried, so there is nothing more to wait for.
                 if is_over(state) or (isinstance(state, Escalated) and await self._calls.refusal(state)):
-                    break  # no undo follows one that was refused
+                    break
             else:
                 if call_id in self._unfinished.calls:
                     raise BusyError(call_id)

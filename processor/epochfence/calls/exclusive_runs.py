@@ -1,13 +1,16 @@
-"""One exclusive run at a time in a conversation. Here a *run* is one execution of an agent for one chat turn.
+"""Let only the newest agent run in a conversation start calls. Here a *run* is one agent execution for a chat turn.
 
-1. A run begins with its turn's mark, which has the run's random id.
-2. It is superseded by a later mark of another run, or by a later rollback after a turn.
-3. A call that is entered before that point goes on. A later call does not start.
+For example, a user sends a second message while the first is still being processed. The order of entries in the
+conversation's ledger (an append-only list in the log) decides which run owns the conversation:
 
-The answer to each append has the ledger's head, so a check needs no request of its own.
+1. A run starts by appending a `TurnMark` with its random id.
+2. Another run's later mark, or a later `rollback(after_turn=...)`, supersedes it.
+3. Calls that it appended before that point continue. Later ones do not start.
 
-A call's entry travels beside its ToolCall, so a newer run may find the entry and no call. It waits OPENING_WAIT_S for
-the call. A call that has taken half of that time to open checks its run again before it starts.
+Every append returns the ledger's head, so the check needs no extra request.
+
+A call's entry and its ToolCall are sent concurrently, so a newer run may see the entry first. It waits up to
+CALL_OPEN_TIMEOUT_S for the call. A call that takes over half that time to open rechecks its run before starting.
 """
 
 import asyncio
@@ -24,7 +27,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackBegun, TurnMark
 
 RUN_ID: Final = "run"
-"""The field of a call's entry that names its exclusive run."""
+"""The field of a request entry that holds the id of its exclusive run."""
 OPENING_WAIT_S: Final = 10.0
 
 _SUPERSEDED = "this run is superseded: a newer exclusive run of its conversation, or a rollback after a turn, has begun"
@@ -38,7 +41,7 @@ class SupersededError(EpochfenceError):
 
 
 def find_new_owner(entry: ConversationEntry, agent: str) -> str | None:
-    """Rule 2: the id of the run or rollback that takes over the agent's conversation with this entry, if any does."""
+    """Return the id of the run or rollback that takes over the conversation with this entry, if any."""
     if entry.agent != agent:
         return None
     if isinstance(entry, RollbackBegun) and entry.supersedes:
@@ -49,7 +52,7 @@ def find_new_owner(entry: ConversationEntry, agent: str) -> str | None:
 def drop_refused_requests(
     entries: Iterable[Numbered[ConversationEntry]], agent: str, owner: str | None = None
 ) -> Iterator[Numbered[ConversationEntry]]:
-    """Leave out the requests that rule 3 has refused. `owner` is the one before these entries, if it is known."""
+    """Skip requests made by an already superseded run. `owner_id` is the owner before `records`, if known."""
     for numbered in entries:
         owner = find_new_owner(numbered.entry, agent) or owner
         if owner is None or _find_requester(numbered.entry, agent) in (None, owner):
@@ -63,10 +66,14 @@ def _find_requester(entry: ConversationEntry, agent: str) -> str | None:
 async def read_valid_entries(
     ledger: TypedLedger[ConversationEntry], head: LedgerHead, after: int, agent: str, reader: "ExclusiveRun | None"
 ) -> list[Numbered[ConversationEntry]]:
-    """The entries after a number, without refused requests. Those could claim the answer to a call with an equal id."""
+    """Return the records after position `after`, without the requests of already superseded runs.
+
+    Those requests never ran, but could be credited with the result of a call that has the same id.
+    """
     entries = await ledger.entries(head, after)
     if all(_find_requester(numbered.entry, agent) in (None, reader and reader.id) for numbered in entries):
         return entries
+    # Other runs have requests in this range, so find who owned the conversation at its start.
     owner = None
     older: Any = ledger.newest_first(head)
     async with aclosing(older):
@@ -77,7 +84,7 @@ async def read_valid_entries(
 
 
 class ExclusiveRun:
-    """The state of one exclusive run. An adapter makes one for each run, and only passes it on."""
+    """The state of one exclusive run. Adapters create one per run and treat it as opaque."""
 
     def __init__(self) -> None:
         self.id = new_id()
@@ -97,11 +104,11 @@ class ExclusiveRun:
         return self._calls.ledger(ledgers.conversation(self.conversation))
 
     def has_begun_in(self, calls: CallLog) -> bool:
-        """Whether the run has begun with the fence that has this log."""
+        """Return whether `begin` was called with this log, and therefore by the same `Fence`."""
         return self._calls is calls
 
     async def begin(self, calls: CallLog, conversation: str, mark: TurnMark) -> LedgerHead | None:
-        """Append the run's mark, and return the head. Returns None if the run has begun before."""
+        """Append the run's mark and return the ledger's head, or None if the run has already started."""
         async with self._beginning:
             if self._checked is not None:
                 return None
@@ -114,12 +121,12 @@ class ExclusiveRun:
             return head
 
     def raise_if_superseded(self) -> None:
-        """Raise SupersededError if an earlier check has. It needs no I/O, and works in any thread."""
+        """Raise SupersededError if an earlier `check` did. Thread-safe, and does no I/O."""
         if self._is_superseded:
             raise SupersededError(_SUPERSEDED)
 
     async def check(self, head: LedgerHead | None = None) -> LedgerHead:
-        """Raise SupersededError if the run is superseded at `head`. Asks for the head if this is not its ledger's."""
+        """Raise SupersededError if the run is superseded at `head`. A missing or foreign head is fetched instead."""
         assert self._checked is not None, "the run has begun"
         if head is None or head.name != self._checked.name:
             head = await self._ledger.require_head("exclusive=True")
@@ -133,7 +140,7 @@ class ExclusiveRun:
         return head
 
     async def append_if_current(self, mark: TurnMark) -> LedgerHead:
-        """Append a mark that would misstate the newer run's turn if it came late. Raises SupersededError."""
+        """Append `mark` atomically, or raise SupersededError. A late mark would misrepresent the newer run's turn."""
         assert self._checked is not None, "the run has begun"
         while True:
             head = await self.check(await self._ledger.append(mark, expect=self._checked.count))

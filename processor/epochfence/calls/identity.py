@@ -1,6 +1,14 @@
-"""Decides which calls are one call. An identity gives the call_id of a call's first run and of its later runs.
+"""Map requests to call ids, so that a repeated request finds its earlier call instead of running the tool again.
 
-A call gets another run only after a run without an effect, or after the undo of a keyed call.
+- `Identity`: an explicit or random call_id.
+- `Key`: a business key, such as an order number.
+- `StepIdentity`: the tool, arguments and occurrence within a step (one model message).
+
+`lifecycle.Call` calls `choose` and tries to open `first_id`. If that id is taken, it checks `is_ours` and may choose
+again. It confirms the final id with `opened`.
+
+A call can have several *runs*, each with its own call_id. A new run follows only a run without effect, or the undo of a
+keyed call.
 """
 
 import asyncio
@@ -21,34 +29,35 @@ from epochfence.protocol.events import ToolCall
 log = Log()
 
 KEEP_KEY_MS = 400 * 24 * 3600 * 1000
-"""A key that was free again is remembered for this long, so that it does not return to an older idempotency key."""
+"""How long a key's run number is retained, so that the key does not fall back to an old idempotency key."""
 
 IsSame = Callable[[ToolCall], bool]
-"""Says whether a ToolCall with other bytes is this call."""
+"""Return whether a stored ToolCall is this call, even though its bytes differ."""
 DoubtAbout = Callable[[ToolCall], Exception | None]
-"""Gives an error for a ToolCall that may or may not be this call, and None for any other."""
+"""Return an error if it is unclear whether a stored ToolCall is this call, otherwise None."""
 
 
 def again_id(first_id: str, number: int) -> str:
-    """The call_id of a call's run. The first run has the number 0."""
+    """Return the call_id of run `number`, counting from 0."""
     if number:
         return call_ids.for_business_key("again", first_id, str(number))
     return first_id
 
 
 class Identity:
-    """A call with a given call_id. Without one, the call is new and cannot be repeated.
+    """Identifies a call by its call_id. Without one, a random id is used and the call cannot be repeated.
 
-    - `is_same`: asked if the call_id exists with other bytes.
-    - `changed_id`: the call_id if that is another call. None: CallConflictError is raised.
-    - `earlier`: call_ids that a released version may have given the call. The first that exists is used.
-    - `doubt_about`: asked if `is_same` says no. Its error is raised, unless the other call had no effect.
+    - `is_same`: decides whether an existing call with this id but different bytes is the same call.
+    - `changed_id`: the fallback id if it is not. If None, CallConflictError is raised instead.
+    - `earlier`: ids that earlier releases may have used for this call. The first that exists is used.
+    - `doubt_about`: called if `is_same` returns False. An error that it returns is raised, unless the existing call had
+      no effect.
     """
 
     is_key = False
     refuses_conflicts = False
     step = ""
-    """Names the step of the call, for its entry in the conversation."""
+    """The name of the call's step, stored in its conversation entry."""
 
     def __init__(
         self,
@@ -67,11 +76,11 @@ class Identity:
         self._earlier = [one for one in earlier if one != call_id]
 
     def run_id(self, number: int) -> str:
-        """The call_id of a run."""
+        """Return the call_id of run `number`, counting from 0."""
         return again_id(self.first_id, number)
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
-        """Held from `choose` until `opened` or `is_ours`."""
+        """Return the lock to hold from `choose` until `opened` or `is_ours`."""
         return nullcontext()
 
     async def choose(self, calls: CallLog) -> None:
@@ -83,10 +92,10 @@ class Identity:
                 self._earlier = []
 
     def opened(self, tool: str, *, is_new: bool) -> None:
-        """`first_id` is this call's. `is_new`: this request has opened it."""
+        """Confirm `first_id` as this call's id. `is_new` is True if this request opened the call."""
 
     async def is_ours(self, calls: CallLog, state: Standing) -> bool:
-        """Whether the existing call `first_id` is this call. If it is not, `choose` is called again."""
+        """Return whether the existing call at `first_id` is this call. If not, call `choose` again."""
         if isinstance(state, Cancelled):
             return True
         call = await calls.tool_call(self.first_id, state.incarnation)
@@ -104,7 +113,7 @@ class Identity:
         return False
 
     async def _first_doubt(self, calls: CallLog, others: Iterable[ToolCall]) -> Exception | None:
-        """The error for the first call that may be this one, and that may have had an effect."""
+        """Return the error for the first candidate that may be this call and may have an effect."""
         for call in others:
             doubt = self._doubt_about(call)
             if doubt is not None and await standing_run(calls, partial(again_id, call.call_id)) is not None:
@@ -118,14 +127,14 @@ class Identity:
 
 
 class Key(Identity):
-    """A call with a key. Every call with this key is the same call, whatever its arguments are.
+    """Identifies a call by a business key. All requests with the key share one call, whatever their arguments.
 
-    `run_id` gives the call_id of each run, if it is not `again_id`. `earlier`: the key's call_ids under earlier
-    versions of its tool. `legacy`: its call_ids in the formats of earlier releases. Today such an id may belong to
-    another key, so it counts only if `is_legacy` says that such a release has opened it.
-
-    `differences` names the parameters in which a stored call differs from this one. With `refuses_conflicts`, such a
-    call's outcome is not this request's: see `key_conflicts`.
+    - `run_id`: maps a run number to its call_id, overriding the default format.
+    - `earlier`: the key's ids under earlier versions of the tool.
+    - `legacy`: its ids in the formats of earlier releases. Such an id may now belong to a different key, so it is used
+      only if `is_legacy` confirms that an earlier release opened the call.
+    - `differences`: returns the parameters in which a stored call differs from this request.
+    - `refuses_conflicts`: if any differ, do not reuse the stored call's outcome (see `key_conflicts`).
     """
 
     is_key = True
@@ -151,11 +160,11 @@ class Key(Identity):
         self.step = step
 
     def run_id(self, number: int) -> str:
-        """The call_id of a run."""
+        """Return the call_id of run `number`, counting from 0."""
         return (self._run_id or partial(again_id, self.first_id))(number)
 
     async def choose(self, calls: CallLog) -> None:
-        """Take the first earlier call_id of which a run may have an effect."""
+        """Switch to the first earlier id that has a run with a possible effect, if any."""
         earlier_ids = self._earlier
         self._earlier = []
         if not earlier_ids:
@@ -174,19 +183,19 @@ class Key(Identity):
         return self._is_legacy(await calls.tool_call(call_id, state.incarnation))
 
     async def is_ours(self, calls: CallLog, state: Standing) -> bool:
-        """A key is the same call, whatever its arguments are."""
+        """Return True: the key alone identifies the call."""
         return True
 
 
 async def standing_run(calls: CallLog, run_id: Callable[[int], str], number: int = 0) -> Standing | None:
-    """The state of a key's first run from `number` on that may have had an effect. None if there is no such run."""
+    """Return the state of the first run, from `number` on, that may have had an effect, or None."""
     while is_absent(state := await calls.state(run_id(number))):
         number += 1
     return state
 
 
 async def newest_run(calls: CallLog, first_id: str) -> int:
-    """The number of a key's newest run. All runs before it are without an effect."""
+    """Return a key's newest run number. No earlier run has an effect."""
     newest = await calls.ledger(ledgers.key(first_id)).read_newest()
     if newest is None:
         return 0
@@ -194,7 +203,7 @@ async def newest_run(calls: CallLog, first_id: str) -> int:
 
 
 async def raise_newest_run(calls: CallLog, first_id: str, number: int) -> int:
-    """Record that the runs of a key before `number` are without an effect. Returns the number of the newest run."""
+    """Raise a key's stored run number to at least `number`, and return the resulting value."""
     runs = calls.ledger(ledgers.key(first_id))
     while (head := await runs.head(keep_ms=KEEP_KEY_MS)) is not None:
         newest = await runs.newest(head)
@@ -210,12 +219,13 @@ async def raise_newest_run(calls: CallLog, first_id: str, number: int) -> int:
 
 
 class Slots:
-    """The calls of one try of a step. The log numbers a step's calls in the order in which they were first opened.
+    """Assigns numbered slots to the calls in one attempt of a step. `slot_id` maps a slot to its call_id.
 
-    1. A call takes the first slot that holds an equal call which this try has not asked for, or the first free one.
-    2. One call at a time looks for its slot. So no free slot lies before a used one, and a later try finds every call.
+    A call takes the first unmatched slot that holds an identical call from an earlier attempt, or else the first free
+    slot. So a retry finds its calls even if it makes them in a different order. Calls choose under a lock, which leaves
+    no gaps at which a later attempt would stop searching.
 
-    `slot_id` gives the call_id of a slot. With `repeats`, an equal call in this try is a repetition.
+    With `merges_duplicates`, identical calls within one attempt share a slot.
     """
 
     def __init__(self, slot_id: Callable[[int], str], name: str, *, repeats: bool) -> None:
@@ -226,25 +236,21 @@ class Slots:
         self.used: set[int] = set()
         self.first_free = 0
         self.asked: dict[Hashable, int] = {}
-        """The slots that this try has asked for, by their calls."""
+        """The slots assigned in this attempt."""
         self.others: dict[int, ToolCall] = {}
-        """Slots of earlier tries that this try has seen and not asked for."""
+        """By slot, the calls from earlier attempts that this attempt has read but not requested."""
         self.keyed_calls = 0
-        """Version 0.2.0 left a slot free for each call with a key."""
+        """Bounds the size of a gap: version 0.2.0 skipped one slot per keyed call."""
         self.is_new = False
 
     def use(self, slot: int) -> None:
-        """Note that a slot is not free."""
         self.used.add(slot)
         while self.first_free in self.used:
             self.first_free += 1
 
 
 class InStep(Identity):
-    """A call that is known by its tool, its arguments and its occurrence in a step.
-
-    `what` is equal for equal calls. `doubt_about` gives an error for a call of an earlier try that may be this call.
-    """
+    """Identifies a call by its slot in a step. Identical calls have the same `fingerprint`."""
 
     def __init__(
         self,
@@ -261,11 +267,10 @@ class InStep(Identity):
         self.step = slots.name
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
-        """The lock of the step, because one call at a time looks for its slot."""
         return self._slots.lock
 
     async def choose(self, calls: CallLog) -> None:
-        """Take the slot of an equal call of an earlier try, or else the first free one."""
+        """Choose the slot of an identical call from an earlier attempt, or else the first free slot."""
         slots = self._slots
         if slots.keyed_calls and not slots.is_new:
             await self._look_past_free_slots(calls)
@@ -273,6 +278,7 @@ class InStep(Identity):
             doubt = await self._first_doubt(calls, list(slots.others.values()))
             if doubt is None:
                 break
+            # A later slot may hold an exact match, so fail only after reading all used slots.
             if await self._read(calls, slots.first_free) is None:
                 raise doubt
         self._is_found = slot is not None
@@ -286,7 +292,7 @@ class InStep(Identity):
         return next((slot for slot, call in sorted(slots.others.items()) if self._is_same(call)), None)
 
     async def _read(self, calls: CallLog, slot: int) -> ToolCall | None:
-        """Read the call of an earlier try in a slot, without opening one."""
+        """Add the slot's existing call to `unmatched_calls` and return it. Return None if there is none."""
         state = await calls.state(self._slots.slot_id(slot))
         if state is None or isinstance(state, Cancelled):
             return None
@@ -295,6 +301,7 @@ class InStep(Identity):
         return call
 
     async def _look_past_free_slots(self, calls: CallLog) -> None:
+        """Load the next used slot beyond any gap left by version 0.2.0, whose calls have no conversation label."""
         slots = self._slots
         begin = max(slots.used, default=-1) + 1
         for slot in range(begin, begin + slots.keyed_calls + 1):
@@ -304,7 +311,6 @@ class InStep(Identity):
         slots.is_new = True
 
     def opened(self, tool: str, *, is_new: bool) -> None:
-        """Note that this call has its slot."""
         slots = self._slots
         slots.use(self._slot)
         slots.others.pop(self._slot, None)
@@ -314,7 +320,7 @@ class InStep(Identity):
         slots.asked[self._what] = self._slot
 
     async def is_ours(self, calls: CallLog, state: Standing) -> bool:
-        """Whether the slot holds this call. Another call in it is remembered for the rest of the step."""
+        """Return whether the slot holds this call. If it holds another, cache that for later requests in the step."""
         if not self._is_found and not isinstance(state, Cancelled):
             call = await calls.tool_call(self.first_id, state.incarnation)
             if not self._is_same(call):
@@ -325,5 +331,4 @@ class InStep(Identity):
 
     @property
     def next_in_step(self) -> str:
-        """The call_id of the next slot."""
         return self._slots.slot_id(self._slot + 1)

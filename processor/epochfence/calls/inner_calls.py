@@ -1,4 +1,8 @@
-"""What the inner calls of a tool mean for its deadline and its failure. A refusal must not leave their effects."""
+"""Handle the nested calls that a fenced tool makes: roll them back, attribute errors, and pause parent deadlines.
+
+If `book_trip` books a flight and then raises NoEffect (a *refusal*), the flight must be undone before the log records
+that `book_trip` did nothing.
+"""
 
 import asyncio
 from collections.abc import Container, Iterator
@@ -17,11 +21,11 @@ log = Log()
 
 
 class InnerCallsStandError(EpochfenceError):
-    """A tool has said that it had no effect, but its inner calls could not be undone."""
+    """A tool reported that it had no effect, but its nested calls could not be undone."""
 
 
 def is_caused_by(error: BaseException, call_ids: Container[str]) -> bool:
-    """Whether the error, a cause of it or a member of its group has the `outcome` of one of these calls."""
+    """Return whether the error, its causes or its group members carry the `outcome` of one of these calls."""
     errors = [error]
     for each in errors:
         if getattr(getattr(each, "outcome", None), "call_id", None) in call_ids:
@@ -32,14 +36,14 @@ def is_caused_by(error: BaseException, call_ids: Container[str]) -> bool:
 
 
 async def take_back_inner_calls(services: Services, run: Run, refusal: NoEffect) -> None:
-    """Undo the inner calls of a run that its tool has refused. Raises InnerCallsStandError.
+    """Undo the nested calls of a tool that raised NoEffect. Raise InnerCallsStandError if that is refused.
 
-    A run that asks a question or has not started leaves them to the next run.
+    A run that stopped to ask for input, or never started, leaves them for the next run to inherit.
     """
     if no_effect_reason(refusal.payload).kind is not NoEffectKind.REFUSED:
         return
     outer = OuterCall(CallRef(run.call_id, run.incarnation), str(run.lineage), run.lineage.call_id != run.call_id)
-    # An earlier run, or an earlier try in another process, may have made inner calls.
+    # An earlier run, or an earlier attempt in another process, may also have made nested calls.
     may_have_others = outer.is_continued or run.tool.finishes
     if not run.inner and not may_have_others:
         return
@@ -50,9 +54,9 @@ async def take_back_inner_calls(services: Services, run: Run, refusal: NoEffect)
 
 @contextmanager
 def pausing_deadlines(outer: Run) -> Iterator[None]:
-    """Stop the deadlines of a run and of the runs around it, while it waits for the undo of an inner call.
+    """Pause the deadlines of `parent` and its ancestors while it waits for a nested call's undo.
 
-    The processor's watchdog knows only the timeout with which a call has opened, so a long wait can still end one.
+    The processor's watchdog still applies each call's original timeout, so a long wait can abort them anyway.
     """
     open_runs = [run for run in outer.chain if not run.is_given_up]
     pausing = asyncio.create_task(_keep_paused(open_runs))
@@ -73,4 +77,5 @@ async def _keep_paused(runs: list[Run]) -> None:
     while True:
         for run in runs:
             run.pause()
+        # Each pause lasts one heartbeat interval. Renew it halfway through.
         await asyncio.sleep(HEARTBEATS_APART_MS / 2_000)

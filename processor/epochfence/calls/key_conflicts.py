@@ -1,7 +1,11 @@
-"""A request *conflicts* with a call that has its key and other arguments. While that call stands, no tool runs for it.
+"""Detect a request that reuses an existing call's business key with different arguments.
 
-A program still gets that call's outcome, with a warning. A model does not, because the call may be another user's. Its
-request enters no conversation and takes no hold. It only waits to see whether the key becomes free.
+Example: `charge(order=42, amount=20)` after `charge(order=42, amount=10)`, keyed by order. The tool does not run while
+the earlier call may have an effect.
+
+Application code gets the earlier call's outcome, with a warning. A model does not, because the call may be another
+user's. Its request is not linked to that call or recorded as a call of its conversation. It waits to see whether the
+key becomes free, and otherwise gets KeyConflictError.
 """
 
 from collections.abc import Mapping
@@ -18,7 +22,7 @@ log = Log()
 
 
 class KeyConflict(NamedTuple):
-    """The earlier call, and the names of the parameters that differ. `str()` has no value of either call."""
+    """The earlier call and the names of the differing parameters. `str()` reveals no argument values."""
 
     call_id: str
     names: list[str]
@@ -28,7 +32,6 @@ class KeyConflict(NamedTuple):
         return f"{facts}. The parameters that differ: {', '.join(self.names)}."
 
     def report(self, tool: str) -> None:
-        """Write the conflict to the program's log."""
         log.warning(
             "a call did not run, because an earlier call has the same key and other arguments",
             tool=tool,
@@ -39,7 +42,7 @@ class KeyConflict(NamedTuple):
 
 
 class KeyConflictError(EpochfenceError):
-    """A request that refuses conflicts has met one. No tool has started. The message is for a model."""
+    """The key is in use with different arguments, so the tool did not start. The message is written for a model."""
 
     def __init__(self, conflict: KeyConflict, earlier: Standing, *, is_rolled_back: bool = False) -> None:
         self.earlier = earlier
@@ -56,7 +59,7 @@ class KeyConflictError(EpochfenceError):
 
 
 async def find_conflict(calls: CallLog, identity: Identity, state: Standing) -> KeyConflict | None:
-    """Compare a request with the call that has its id."""
+    """Compare a keyed request's arguments with those of the existing call, unless that call left no effect."""
     if not isinstance(identity, Key) or isinstance(state, Cancelled) or is_absent(state):
         return None
     try:
@@ -68,5 +71,5 @@ async def find_conflict(calls: CallLog, identity: Identity, state: Standing) -> 
 
 
 def differing_keys(ours: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:
-    """The names with other values in two JSON objects. A missing value equals null."""
+    """Return the keys whose values differ between two JSON objects. A missing value equals null."""
     return sorted(name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name))

@@ -1,4 +1,4 @@
-"""The labels that the core gives a call, beside the user's labels. The undo reads them from the ToolCall."""
+"""Validate user labels on a ToolCall, and separate them from the labels reserved by the runtime."""
 
 from collections.abc import Mapping
 
@@ -12,12 +12,11 @@ MOST_OF_A_USER = 8
 
 
 def of_user(labels: Mapping[str, str]) -> dict[str, str]:
-    """The labels that the user has given."""
     return {name: value for name, value in labels.items() if name not in OWN_LABELS}
 
 
 def require_fit(labels: Mapping[str, str], tool: str) -> None:
-    """Raise UsageError for labels that the log would refuse, or that are the core's."""
+    """Raise UsageError if there are too many labels, or if one is too long or has a reserved name."""
     if len(labels) > MOST_OF_A_USER:
         raise UsageError(f"{tool}: a call has {len(labels)} labels, and at most {MOST_OF_A_USER} are allowed")
     for name, value in labels.items():
@@ -29,5 +28,5 @@ def require_fit(labels: Mapping[str, str], tool: str) -> None:
 
 
 def is_of_agent(tool: str, agent: str) -> bool:
-    """Whether a tool's name in the log is of an agent. `agent` is empty, or its name and a slash."""
+    """Return whether a logged tool name belongs to `agent`, which is a prefix such as "shop/", or empty."""
     return tool.startswith(agent) and "/" not in tool.removeprefix(agent)

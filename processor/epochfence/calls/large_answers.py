@@ -1,4 +1,7 @@
-"""An answer that is too large for the log would leave a success in doubt. So the tool's stand-in takes its place."""
+"""Substitute a placeholder for a tool result that exceeds the log's size limit.
+
+Otherwise the log would reject the result, and a successful call would time out.
+"""
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.tools import Tool
@@ -9,11 +12,11 @@ from epochfence.logger import Log
 log = Log()
 
 _SMALL_BYTES = 1_000
-"""An answer up to this size is sent without asking for the log's limit."""
+"""Results up to this size are sent without fetching the log's limit."""
 
 
 async def fitted_answer(calls: CallLog, tool: Tool, answer: bytes) -> bytes:
-    """The answer, or `Tool.answer_if_too_large`."""
+    """Return `result`, or the tool's `answer_if_too_large` placeholder if it has one and `result` is too large."""
     if tool.answer_if_too_large is None:
         return answer
     if calls.max_body_bytes is None and len(answer) > _SMALL_BYTES:

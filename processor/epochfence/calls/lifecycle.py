@@ -1,7 +1,14 @@
-"""The life of one call. `Call.run` has every step from the request to its outcome.
+"""Drive one request from admission to its result (`Ended`). `Call.run` lists the steps.
 
-A call has one *run* after another, each with a call_id of its own. A further run begins only if the earlier ones had no
-effect. Of all requests for a run, one has the right to start its tool, and the others wait for its outcome.
+A call has one or more *runs*, each with its own call_id. A new run starts only if the earlier ones left no effect.
+Several requests, possibly in different replicas, can ask for the same run. The log grants one of them the *start
+right*; it runs the tool, and the others *join*, waiting for the outcome.
+
+For example, a booking with the key `order-42` timed out in run 0. A second request with that key finds run 0 in the
+log, waits for its undo, then opens run 1 and books. `repetition_rules` makes these choices.
+
+`Permit` is the state of an open call. `request.outer` is the parent of a nested call. A *finishing* call
+(`in_doubt="finish"`) is completed by lookup or retry instead of being undone after a timeout.
 """
 
 import asyncio
@@ -54,33 +61,34 @@ from epochfence.protocol.conventions.relations import TRANSACTION, undo_id
 from epochfence.protocol.events import ToolCall
 
 _MOST_RUNS = 1_000
-"""The largest number of runs of one call that one request passes. All but the last had no effect."""
+"""The maximum number of runs that one request iterates over."""
 
 
 class _OpenedRun(NamedTuple):
-    """The log's answer to a request for a run. `sent` is set if the log has accepted this request's ToolCall for it."""
+    """The log's response to opening or looking up a run."""
 
     state: Standing
     sent: ToolCall | None = None
+    """This request's ToolCall, if the log accepted it."""
     free: list[Free] | None = None
-    """The call's resources, if this request has the right to start the tool."""
+    """The resources to claim (possibly []) if this request has the start right. None if it does not."""
     is_delayed: bool = False
-    """Whether the right came so late that other replicas cannot infer the start from the time of the opening."""
+    """Whether the start right came so late that other replicas cannot infer the start time from the open time."""
 
 
 class Call:
-    """A request while it runs. `at_open` is called when `call_id` names an open call of this request."""
+    """The state of one request in progress. `on_open` is called each time `call_id` is set to an open call."""
 
     def __init__(self, services: Services, request: Request, at_open: Callable[["Call"], None]) -> None:
         self.request = request
         self.call_id: str | None = None
-        """The open call that this request follows."""
+        """The open call that this request is waiting on."""
         self.is_waiting = False
-        """Whether the request waits for other calls. It may be cancelled then, because it has opened nothing."""
+        """Whether the request is blocked on other calls. It has no open call then, so it is safe to cancel."""
         self.conflict: KeyConflict | None = None
-        """Set if the present run has this request's key and other arguments."""
+        """Set if the current run has the same key as this request but different arguments."""
         self.facts = CallFacts()
-        """For the text about a call that has ended without a result."""
+        """Details for the message that explains an aborted call."""
         self.is_cancelled = False
         self.is_to_be_given_up = False
         self._services = services
@@ -89,46 +97,44 @@ class Call:
         self._waiting = EarlierCallWait(services, request)
         self._prerequisites = Prerequisites(services, request, self._waiting)
         self._history: CallHistory | None = None
-        """The decisions about the present run."""
+        """A subscription to the current run's decisions."""
         self._followed: str | None = None
         self._retry_loop: RetryLoop | None = None
-        """Set while the present run is a finishing call."""
+        """Set while the current run is a finishing call."""
         self._identity = request.identity
         self._number = 0
-        """The number of the present run."""
         self._lineage: Lineage | None = None
-        """The earlier run whose inner calls the present run takes over."""
+        """The earlier run whose nested calls the current run inherits."""
         self._wait_until_s = self._end_of_a_wait_s()
         self._stops_waiting = False
 
     def _end_of_a_wait_s(self) -> float:
-        """The time on the event loop's clock at which a wait for other calls ends, if it begins now."""
         return asyncio.get_running_loop().time() + self._services.wait_timeout_ms / 1000
 
     async def run(self) -> Ended:
-        """Return the end of the call.
+        """Run or join the call and return its result.
 
-        Raises BusyError, OuterCallEndedError, KeyConflictError, the error of `before`, the planner's errors, and
-        ClusterError if the log does not answer.
+        Raises BusyError, OuterCallEndedError, KeyConflictError, errors from `request.before` and the planner, and
+        ClusterError if the log does not respond.
         """
         if self.request.outer is not None:
             self.request.outer.has_inner_requests = True
         for _ in range(_MOST_RUNS):
             try:
-                # 1. Wait for the earlier calls in the way. Then open the run, or find that the log has it.
+                # 1. Wait for blocking calls, then open the run or find it in the log.
                 opened = await self._open_run()
                 if self._identity.is_key and opened.free is None:
                     opened = await self._meet_earlier_call(opened)
 
-                # 2. With the right to start, store the prerequisites and start the tool. Otherwise join the run.
+                # 2. Start the tool if this request has the start right. Otherwise join the run.
                 tries = self._start_tool(opened) if opened.free is not None else await self._join(opened.state)
 
-                # 3. Wait until the run commits or is fenced. A fenced call goes on in `recovery` and `undoing`.
+                # 3. Wait until the run commits or is aborted. `recovery` and `undoing` handle an aborted run.
                 ended = await self._wait_for_outcome(opened, tries)
             finally:
                 self._leave_run()
 
-            # 4. If the outcome is not this request's own, the rules say if it is the answer or another run follows.
+            # 4. If this request did not produce the outcome, either reuse it or move on to another run.
             if not await self._claim_own_outcome(opened, ended):
                 end = await self._read_end(ended.outcome)
                 step = repetition_rules.next_step(end)
@@ -138,7 +144,7 @@ class Call:
                 ended = Ended(await self._answer_of(end), None)
                 self._note_dead_end(end)
 
-            # 5. Record what the caller is told, so that its conversation learns the rest later.
+            # 5. Record what the caller receives, so that later changes can be reported to its conversation.
             if isinstance(ended.outcome, GivenUp) and kind_of(ended.outcome.call_id) != TRANSACTION:
                 self.facts = await read_for_request(self._services, self.request, ended.outcome, ended.run)
             await self._record_what_the_caller_learns(ended)
@@ -146,7 +152,7 @@ class Call:
         raise UsageError(f"{self.request.tool.name} was run {_MOST_RUNS:,} times for one call, without an effect")
 
     def is_for_call_of(self, other: "Call") -> bool:
-        """Whether this request and `other` are known to be for one call. A step's call has no id before it opens."""
+        """Return whether both requests are known to share a call. An unkeyed step call has no id until it opens."""
         if other.conflict is not None and other._identity.refuses_conflicts:
             return False
         if self._identity.step and not self._identity.is_key:
@@ -154,13 +160,13 @@ class Call:
         return self._identity.first_id == other._identity.first_id
 
     def leave_finishing_call(self) -> None:
-        """Let a finishing call go on without its cancelled caller. An equal call then gets its answer."""
+        """Let a finishing call continue without its cancelled caller. A later duplicate request gets its result."""
         if self._retry_loop is not None and self.call_id is not None:
             self._retry_loop.stop_trying()
             self._services.spawn(self._append_to_conversation(self._awaited(self.call_id)))
 
     def stop_waiting(self) -> None:
-        """Let the request end now with its finishing call under way, as it does at `max_timeout`."""
+        """Make the request return now and leave its finishing call in progress, as at `max_timeout`."""
         self._stops_waiting = True
         if self._retry_loop is not None:
             self._retry_loop.stop_waiting()
@@ -168,10 +174,10 @@ class Call:
     # ---- 1. open the run ---------------------------------------------------------------------------------------------
 
     async def _open_run(self) -> _OpenedRun:
-        """Find the present run in the log, or open it.
+        """Find the current run in the log, or open it.
 
-        If earlier calls are in the way and the run does not exist, this waits for them. If the chosen id belongs to
-        another call of the step, it chooses again.
+        The first pass does not wait for blocking calls, since the run may already exist. The loop repeats after such a
+        wait, or if the chosen id turns out to belong to a different call.
         """
         identity = self._identity
         is_first = self._number == 0
@@ -198,24 +204,25 @@ class Call:
             free = await self._wait_for_admission(call_id)
 
     async def _find(self, call_id: str) -> _OpenedRun | None:
-        """Ask whether the run exists, without opening it."""
         state = await self._calls.state(call_id, with_reason=True)
         return None if state is None else _OpenedRun(state)
 
     async def _send(self, call_id: str, free: list[Free]) -> _OpenedRun:
-        """Send the run's ToolCall, and ask for the right to start its tool."""
+        """Send the run's ToolCall and request the start right."""
         if self.request.last_arguments is not None:
             self.request.arguments = await self.request.last_arguments()
         key = None
         if self._number and self._prerequisites.has_business_key:
             key = await used_keys.inherited_key(self._calls, call_id)
         call_run = self._services.call_run(self._watch(call_id))
+        # A request that rejects key conflicts defers its ledger entries until `_check_key_conflict` passes.
         if not self._identity.refuses_conflicts:
             self._prerequisites.send_entries(call_id)
         event = opening_event(self._calls, self.request, self._identity, self._number, self._lineage, key)
         opened = await self._ask_to_open(call_run, event, free)
         if opened.sent is None and isinstance(opened.state, Permit) and not self._identity.is_key:
-            # An equal request has opened the call with its own random key, and may have left the right unused.
+            # An identical request may have opened the call with a different random idempotency key and never used the
+            # start right. Resend with the stored key to compete for it.
             first = await self._calls.tool_call(call_id, opened.state.incarnation)
             if (first.tool, first.arguments) == (event.tool, event.arguments):
                 key = first.idempotency_key
@@ -238,7 +245,11 @@ class Call:
         return _OpenedRun(state, event, free, is_delayed)
 
     async def _meet_earlier_call(self, opened: _OpenedRun) -> _OpenedRun:
-        """Compare the arguments with those of the call that has this key. Raises KeyConflictError."""
+        """Compare this request's arguments with those of the existing call with the same key.
+
+        If they differ and the identity rejects conflicts, wait for that call to settle. Raise KeyConflictError unless
+        it leaves no effect, which frees the key.
+        """
         if opened.sent is None:
             self.conflict = await find_conflict(self._calls, self._identity, opened.state)
         may_stand = not is_absent(opened.state)
@@ -262,7 +273,7 @@ class Call:
         return _OpenedRun(state)
 
     async def _is_ours(self, state: Standing) -> bool:
-        """Whether the call that has the chosen id is the call of this request."""
+        """Return whether the existing call with the chosen id is the one requested."""
         if not isinstance(state, Cancelled) and not self._identity.is_key:
             call = await self._calls.tool_call(state.call_id, state.incarnation)
             if (call.tool, call.arguments) == (self.request.tool.name, self.request.arguments):
@@ -270,9 +281,9 @@ class Call:
         return await self._identity.is_ours(self._calls, state)
 
     async def _wait_for_admission(self, call_id: str) -> list[Free] | None:
-        """Wait until the earlier calls in the way are over, and return the resources that are free now.
+        """Wait for blocking calls and return the free resources, or None if admission must be checked again.
 
-        A request that will follow an equal call does not wait, because it starts no tool.
+        A request that will reuse a duplicate call's result starts no tool, so it does not wait.
         """
         await self._prerequisites.look_for_equal_call(call_id)
         if self._prerequisites.equal_call is not None:
@@ -290,7 +301,7 @@ class Call:
     # ---- 2. start the tool, or join the run --------------------------------------------------------------------------
 
     def _start_tool(self, opened: _OpenedRun) -> SingleAttempt | RetryLoop:
-        """Begin the first try in a task of its own. Nothing may be awaited between the right to start and this."""
+        """Start the first attempt in its own task. Do not await between getting the start right and this call."""
         permit, event, free, is_delayed = opened
         assert isinstance(permit, Permit), "only an open call starts"
         assert event is not None
@@ -302,9 +313,9 @@ class Call:
         return tries
 
     async def _join(self, state: Standing) -> SingleAttempt | RetryLoop | None:
-        """Prepare to wait for a run that another request has started. None if its outcome is known already.
+        """Return a runner that waits on a run started by another request, or None if the outcome is already known.
 
-        The labels of the stored ToolCall say whether it is a finishing call, because the tool may have changed since.
+        The stored labels determine whether it is a finishing call, since the tool's options may have changed.
         """
         self._stop_watching()
         self._waiting.leave()
@@ -317,7 +328,7 @@ class Call:
         return self._tries_of(state, event)
 
     def _tries_of(self, state: Opened, event: ToolCall) -> SingleAttempt | RetryLoop:
-        """The runner of the tool: `RetryLoop` finishes a call in doubt, and `SingleAttempt` gives it up."""
+        """Return a `RetryLoop` for a finishing call, otherwise a `SingleAttempt`."""
         assert self._history is not None, "the run is watched"
         request = self.request
         run = Run(request.tool, state.call_id, request.outer, self._services.record_heartbeat)
@@ -333,7 +344,7 @@ class Call:
     # ---- 3. wait for the outcome -------------------------------------------------------------------------------------
 
     async def _wait_for_outcome(self, opened: _OpenedRun, tries: SingleAttempt | RetryLoop | None) -> Ended:
-        """Wait for the run, and tell its outer call the outcome, unless a late answer may still be kept."""
+        """Wait for the outcome and record it on the parent call, unless a late result could still change it."""
         state = opened.state
         if tries is not None:
             self.call_id = state.call_id
@@ -349,7 +360,8 @@ class Call:
         state = await self._wait_until_outer_may_write(state)
         is_finished = isinstance(tries, RetryLoop)
         if is_finished:
-            self._wait_until_s = self._end_of_a_wait_s()  # the time of a doubt is no wait for other calls
+            # Time spent finishing the call does not count against the timeout for waiting on other calls.
+            self._wait_until_s = self._end_of_a_wait_s()
         if self.request.outer is not None and (not is_finished or repetition_rules.is_final(state)):
             await self._services.rollback.note_end(self.request.outer, self.request.tool.name, state)
         if self._prerequisites.error is not None:
@@ -358,9 +370,9 @@ class Call:
         return Ended(state, tries.run if tries is not None and has_own_try else None)
 
     async def _wait_until_outer_may_write(self, outcome: Outcome) -> Outcome:
-        """Keep an outer tool on the same resource waiting until this call's last undo, which would erase its write.
+        """If this aborted call shares a resource with a parent, wait for its final undo. Return the latest outcome.
 
-        Returns the newest outcome.
+        Otherwise the parent's tool could resume and make a write that the undo then erases.
         """
         request = self.request
         if request.outer is None or request.tool.undo is None or not isinstance(outcome, Compensating):
@@ -377,7 +389,7 @@ class Call:
         return outcome
 
     def _note_success(self, outcome: Outcome) -> None:
-        """Spare the next call on the resource, and the next equal call, a question about a success."""
+        """Cache a success, saving a state query for the next duplicate call or the next call on the resource."""
         if not isinstance(outcome, Committed):
             return
         if self.request.resources:
@@ -386,7 +398,7 @@ class Call:
             self._services.equal_calls.note_success(self.request.conversation, outcome)
 
     def _watch(self, call_id: str, *, is_followed: bool = True) -> CallHistory:
-        """Begin to watch the decisions about a run. Recovery in this process leaves a followed run to this request."""
+        """Subscribe to a run's decisions. With `is_followed`, local recovery leaves the run to this request."""
         if is_followed:
             self._services.unfinished.follow(call_id)
             self._followed = call_id
@@ -402,18 +414,19 @@ class Call:
         self._followed = None
 
     def _leave_run(self) -> None:
-        """Release all that the request holds for the present run. It may be called twice."""
+        """Release everything held for the current run. Idempotent."""
         self._waiting.leave()
         self._stop_watching()
         self._retry_loop = None
         self.call_id = None
 
-    # ---- 4. the outcome of a run that this request has not started --------------------------------------------------
+    # ---- 4. reuse the outcome, or move to another run ----------------------------------------------------------------
 
     async def _claim_own_outcome(self, opened: _OpenedRun, ended: Ended) -> bool:
-        """Returns whether the caller gets the outcome as it is.
+        """Return whether this request produced the outcome and can return it unchanged.
 
-        A request that has started the tool late may not be the opener of a keyed call, so it takes a hold.
+        A request that started a keyed call's tool late may not be the one that opened it, so it must first acquire a
+        hold (a reference that keeps another caller's rollback from undoing the shared call).
         """
         outcome, run = ended
         if run is None or not repetition_rules.is_own_end(outcome, has_started=_has_started(run)):
@@ -426,12 +439,12 @@ class Call:
         return True
 
     def _note_dead_end(self, end: RunEnd) -> None:
-        """Tell the outer call if each further try of its tool would get this failure again."""
+        """Flag this call on its parent if every retry of the parent's tool would get the same failure."""
         if self.request.outer is not None and repetition_rules.is_dead_end(end):
             self.request.outer.dead_inner.add(end.outcome.call_id)
 
     async def _read_end(self, outcome: Outcome) -> RunEnd:
-        """Gather the facts for `repetition_rules.next_step`, until it has a step that ends the run."""
+        """Load the inputs that `repetition_rules.choose_action` asks for, until it can decide."""
         end = await self._first_facts(outcome)
         while True:
             step = repetition_rules.next_step(end)
@@ -443,7 +456,7 @@ class Call:
                 return end
 
     async def _first_facts(self, outcome: Outcome) -> RunEnd:
-        """The facts about the end of a run before any wait: its undo, and whether the caller wants a new run."""
+        """Return the initial rule inputs: the run's undo, if any, and whether the call may run again after one."""
         is_key = self._identity.is_key
         if isinstance(outcome, Committed):
             if is_key:
@@ -456,10 +469,10 @@ class Call:
         return RunEnd(outcome, is_wanted=may_run_anew(finish_options(self.request.tool), ending))
 
     async def _hold_or_wait_for_undo_call(self, success: Committed) -> None:
-        """Take a hold on a keyed call, so that it stays while this caller needs it.
+        """Acquire a hold on a keyed call, so that it is not rolled back while this caller depends on it.
 
-        If the hold is refused, the call is being rolled back, and this waits until its undo has opened. Raises
-        TakenBackInPartError if none does.
+        A rejected hold means that a rollback has started. In that case wait for the undo call to open, and raise
+        TakenBackInPartError if it does not.
         """
         if await self._services.rollback.hold(success, self.request.conversation, self.request.outer):
             return
@@ -472,9 +485,10 @@ class Call:
             raise TakenBackInPartError(success.call_id, has_undo=True)
 
     async def _wait_for_undo(self, end: RunEnd) -> RunEnd:
-        """Wait until no further undo of the given-up call will come, and return the end with the newest state."""
+        """Wait until the undo settles or is escalated, and return `completed` with the new state."""
         state = await self._wait_for_state(end.given_up.call_id, _has_no_undo_to_come)
-        if isinstance(state, Committed):  # a late answer was kept
+        # A finishing call can still succeed through a late result.
+        if isinstance(state, Committed):
             return await self._first_facts(state)
         if end.undo is not None and not isinstance(state, Cancelled):
             return replace(end, undo=state or end.undo, has_waited=True)
@@ -482,7 +496,7 @@ class Call:
         return replace(end, outcome=state or end.outcome, has_waited=True)
 
     async def _wait_for_state(self, call_id: str, is_enough: Callable[[Standing | None], bool]) -> Standing | None:
-        """The first state of a call that is enough, or its state at the end of this request's wait."""
+        """Return the first state that satisfies `predicate`, or the last state seen before the wait deadline."""
         await self._prerequisites.record_waiting()
         state = None
         self.is_waiting = True
@@ -496,7 +510,7 @@ class Call:
         return state
 
     async def _has_step_gone_on(self, ended: Outcome) -> bool:
-        """Whether the step has done something else after this run, and has not run the call again."""
+        """Return whether the agent step went on to cause another effect instead of rerunning this call."""
         if isinstance(ended, Cancelled):
             return False
         if not await has_later_effect(self._calls, ended, self._identity, self.request.conversation):
@@ -504,7 +518,7 @@ class Call:
         return await self._calls.state(self._identity.run_id(self._number + 1)) is None
 
     async def _answer_of(self, end: RunEnd) -> Outcome:
-        """The outcome for the caller at the end of a run. The log is asked whether a late effect's undo was refused."""
+        """Return the outcome for the caller, after checking whether the undo of a late effect was refused."""
         state = end.given_up
         is_undo_refused = False
         if isinstance(state, Compensated) and state.unsettled:
@@ -512,10 +526,10 @@ class Call:
         return repetition_rules.answer_of(end, is_undo_refused=is_undo_refused)
 
     async def _go_on(self, step: NextStep, end: RunEnd) -> None:
-        """Choose the run that this request follows next."""
         outcome = end.outcome
         reason = no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
         if step is NextStep.FOLLOW_EQUAL_CALL and reason is not None:
+            # `reason.text` is the call_id of the earlier call that this run duplicates.
             self._identity = Identity(reason.text, is_same=lambda _: True)
             self._number = 0
         elif step is NextStep.NEXT_RUN:
@@ -525,6 +539,7 @@ class Call:
         if self._identity.is_key and self._number:
             self._number = await raise_newest_run(self._calls, self._identity.first_id, self._number)
 
+        # A run that stopped to ask for input passes its nested calls on, until a later run really executes the tool.
         if reason is not None and reason.kind is NoEffectKind.ASKED and isinstance(outcome, Failed):
             self._lineage = self._lineage or Lineage(outcome.call_id, outcome.incarnation)
         elif step is not NextStep.SAME_RUN and (reason is None or reason.kind is not NoEffectKind.NOT_STARTED):
@@ -534,26 +549,30 @@ class Call:
         self._prerequisites.begin_run(self._identity, self._number, outcome.call_id if is_undone else None)
 
     async def _pass_on_used_key(self, outcome: Outcome) -> None:
-        """Only a key's newest run can pass its UUID on. An older one was undone, or has passed it on before."""
+        """Pass a failed run's idempotency key to the next run where needed (see `used_keys`).
+
+        Only the key's newest run does this. An older one was undone or has already passed it on.
+        """
         if not isinstance(outcome, Failed) or not self._prerequisites.has_business_key:
             return
         if await newest_run(self._calls, self._identity.first_id) <= self._number:
             await used_keys.pass_on(self._calls, ref_of(outcome), self._identity.run_id(self._number + 1))
 
-    # ---- 5. the conversation ----------------------------------------------------------------------------------------
+    # ---- 5. record the delivery --------------------------------------------------------------------------------------
 
     async def _record_what_the_caller_learns(self, ended: Ended) -> None:
-        """Enter into the conversation what the caller is told, so that the model learns each end once.
+        """Record in the conversation what the caller receives, so that the model gets each outcome exactly once.
 
-        If the outcome is not final, the entry makes the conversation await the end. If the caller gets an end that
-        could seem untold, as that of a repeated or a kept call does, the entry says that it is told.
+        An interim outcome appends `CallAwaited`, so that the final one is reported later. A final outcome that could
+        look unreported (of a repeated or kept call) appends `CallReported`.
         """
         outcome = ended.outcome
         if isinstance(outcome, Cancelled) or kind_of(outcome.call_id) == TRANSACTION:
             return
         is_given_up = not isinstance(outcome, Committed | Failed)
         if not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK:
-            return  # the undo of a success has an entry of its own
+            # A rollback writes its own conversation entry.
+            return
         may_seem_untold = ended.run is None or isinstance(outcome, KeptAnswer | Kept)
         if not repetition_rules.is_final(outcome):
             await self._append_to_conversation(self._awaited(outcome.call_id, outcome))
@@ -561,7 +580,7 @@ class Call:
             await self._append_to_conversation(CallTold(outcome.call_id, self._services.agent, self.request.note))
 
     def _awaited(self, call_id: str, outcome: Outcome | None = None) -> CallAwaited:
-        """The entry for a caller that leaves with `outcome`. A cancelled caller has got none."""
+        """Build the entry for a caller that got the interim `outcome`, or None if it was cancelled."""
         request = self.request
         outer = None if request.outer is None else request.outer.lineage.call_id
         effect = classify_effect(outcome, self.facts) if isinstance(outcome, GivenUp) else None
@@ -576,7 +595,6 @@ class Call:
         )
 
     async def _append_to_conversation(self, entry: CallAwaited | CallTold) -> None:
-        """Append an entry to the ledger of the request's conversation, if it has one."""
         if self.request.conversation is not None:
             conversation = self._calls.ledger(ledgers.conversation(self.request.conversation))
             await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)
@@ -587,10 +605,8 @@ def _has_started(run: Run) -> bool:
 
 
 def _is_opened(state: Standing | None) -> bool:
-    """Whether the log has a call with this state, and has not cancelled it before its opening."""
     return state is not None and not isinstance(state, Cancelled)
 
 
 def _has_no_undo_to_come(state: Standing | None) -> bool:
-    """Whether no further undo of a call will run by itself: it is over, or it is escalated."""
     return is_over(state) or isinstance(state, Escalated | Kept)

@@ -1,4 +1,8 @@
-"""Asks a tool's `lookup` for the answer of an attempt that has given none, before the call is given up."""
+"""Poll a tool's `lookup` to recover a lost result before the call is aborted.
+
+The lookup is the user's function that searches the backend for a call's effect, such as a booking whose response was
+lost in a connection reset.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -23,10 +27,11 @@ _LONGEST_PAUSE_S = 1.0
 async def poll_lookup(
     tool: Tool, effect: Effect, *, deadline_s: float, may_show_later: bool, goes_on: Callable[[], bool]
 ) -> bytes | None:
-    """Return the answer, or None if none was found. Raises NoEffect if the lookup says that the call was refused.
+    """Return the result, or None if none was found. Propagate NoEffect: the backend refused the call.
 
-    An effect that `may_show_later` is looked for during `settle`. A lookup that fails is retried beyond that, unless
-    a retry would fail too. The deadline ends the polling, and so does `goes_on` before each further request.
+    With `may_appear_later`, keep polling for the tool's settle time, during which the request can still land. Otherwise
+    one empty response or permanent error is final. Other errors are retried, even beyond the settle time. Polling
+    always stops at the deadline or when `should_continue` returns False.
     """
     assert tool.lookup is not None
     loop = asyncio.get_running_loop()
@@ -50,6 +55,7 @@ async def poll_lookup(
                     )
                     if not may_show_later and _is_lasting(error):
                         return None
+                # Sleep at most a tenth of the tool's timeout, so that short timeouts still get several polls.
                 await asyncio.sleep(min(next(pauses), _LONGEST_PAUSE_S, tool.timeout_ms / 10_000))
                 if not goes_on():
                     return None

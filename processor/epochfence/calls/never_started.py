@@ -1,8 +1,8 @@
-"""Closes a call that has opened after its caller had left, for instance while the processor was away.
+"""Close a call that opened after its caller stopped waiting, for example during a processor outage.
 
-Nobody has started the tool of such a call. At its deadline it would be undone, or need an operator, for nothing. So
-after half of its timeout a replica takes the right to start the tool, and does not use it. That proves that the tool
-has not started and never will. The call then fails as "not started", and a repetition runs the tool.
+Its tool never started, so undoing or escalating it at the deadline would be pointless. The log grants the right to
+start a call's tool only once. After half the timeout, recovery acquires that right without using it, which proves that
+the tool has not started and never will. The call then fails as "not started", and a repeated request runs the tool.
 """
 
 from functools import partial
@@ -20,7 +20,8 @@ from epochfence.protocol.conventions.tries import Ending
 async def close_if_never_started(calls: CallLog, call: UnfinishedCall) -> None:
     """Report the open call as not started, if this process can prove it. Raises ClusterError."""
     if call.tool.idempotent and not call.finishes:
-        return  # a repetition on a replica of 0.4.0 starts such a tool without the right, and leaves no trace
+        # No proof is possible: version 0.4.0 restarts such tools without the start right and without a record.
+        return
     permit = await take_unused_right(calls.connection, call.call_id, calls.source, calls.answer_timeout_ms)
     if permit is None:
         return
@@ -30,9 +31,9 @@ async def close_if_never_started(calls: CallLog, call: UnfinishedCall) -> None:
 
 
 async def _bar_further_tries(calls: CallLog, call: UnfinishedCall, permit: Permit) -> bool:
-    """Refuse the first try of a finishing call, which is the only try that needs the right to start.
+    """Mark the first attempt of an `in_doubt="finish"` call as refused, since retries need no start right.
 
-    Returns False if a caller has begun another try.
+    Return False if a caller has already started a retry.
     """
     timeout_ms, _ = call.timeouts_ms
     ledger = TriesLedger(calls, ref_of(permit), first_try(call.opened_ms or 0, timeout_ms))

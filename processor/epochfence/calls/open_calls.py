@@ -1,4 +1,11 @@
-"""The calls of an agent's tools that are open or being undone, in whichever process, as the decisions show them."""
+"""An in-memory index of an agent's calls that are open or being undone, across all replicas.
+
+`CallRecovery` feeds it every committed decision. Recovery uses it to find overdue calls and pending undos, and new
+requests use it to find calls that they must wait for.
+
+Calls with the same `Target` are *duplicates*: undoing one `reserve(seat=12)` could also remove the effect of another. A
+*finishing* call (`in_doubt="finish"`) is completed instead of undone after a timeout.
+"""
 
 import asyncio
 from collections import Counter
@@ -22,16 +29,17 @@ from epochfence.protocol.vocabulary import Action, Reason, Verdict
 from epochfence.system.bounded_dict import BoundedDict
 
 _SILENT = 10_000
-"""The number of targets whose late answers are looked out for."""
 _SINCE = 16
-"""The number of later calls that are remembered for each of these targets."""
 
 Target = tuple[str, bytes]
-"""A tool and the digest of its arguments. The undo of a call may remove the effect of a call with the same target."""
+"""(tool name or target scope, digest of `Tool.target(arguments)`)."""
 
 
 def target_of(tool: Tool, arguments: bytes | None, known: bytes | None = None) -> Target | None:
-    """The target of a call, or None if no undo of it can meet another call. `known`: its value of `Tool.target`."""
+    """Return the call's target, or None if its undo cannot affect other calls.
+
+    `precomputed` is the value of `Tool.target(arguments)`, if available.
+    """
     named = None
     if tool.undo is not None:
         named = known or tool.target(arguments or b"")
@@ -41,98 +49,96 @@ def target_of(tool: Tool, arguments: bytes | None, known: bytes | None = None) -
 
 
 def as_target(tool: Tool, named: bytes) -> Target:
-    """The target for a value of `Tool.target`."""
     return tool.target_scope or tool.name, sha256(named).digest()
 
 
 @dataclass(slots=True, eq=False)
 class UnfinishedCall(CallProgress):
-    """A call that is open, or whose undo is not done, with all that this process keeps for its recovery."""
+    """The recovery state of a call that is open or not yet fully undone."""
 
     call_id: str
     tool: Tool
     token: FenceToken
     place: tuple[int, int]
-    """Partition and offset of its first decision that this process has read."""
+    """(partition, offset) of the first decision about the call that this process read."""
     timeout_in_log_ms: int
     runner: str | None
     opening: DecisionFacts | None = None
-    """The decision that has opened it, until this process has checked whether its tool has started."""
+    """The decision that opened the call. Cleared once recovery checks whether the tool ever started."""
     released: CommittedDecision | None = None
-    """The decision with the live compensation."""
+    """The decision that dispatched the current undo."""
     reopened_by: CommittedDecision | None = None
-    """The decision about a late answer that has brought the call back after it was closed or left to an operator."""
+    """The decision on a late result that reopened the call after it was closed or escalated."""
     is_refused: bool = False
-    """This process has found that another try of the undo cannot help."""
+    """Whether this process has found that retrying the undo cannot help."""
     look_again_ms: int = 0
     lease: UndoLeaseEntry = field(default_factory=UndoLeaseEntry)
-    """The newest entry of its ledger of undos, while the log has no ledgers."""
+    """A local substitute for the undo lease, used when the log does not support ledgers."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
     def had_no_effect(self) -> bool:
-        """Whether its tool has said so for all tries. Another start of an idempotent tool may still have an effect."""
+        """Whether a late failure proves that no attempt had an effect. An idempotent tool may have been restarted."""
         return self.has_failed_late and (self.finishes or not self.tool.idempotent)
 
     @property
     def awaits_epoch(self) -> bool:
-        """Whether a fence must ask for an epoch, in which it can undo or keep a late answer's effect."""
+        """Whether recovery must request an extra epoch in which to undo or keep a late result."""
         return self.needs_epoch and (self.tool.undo is not None or self.finishes)
 
     @property
     def timeouts_ms(self) -> tuple[int, int]:
-        """Its timeout without heartbeats, and with them."""
+        """(timeout, maximum timeout with heartbeats)."""
         return self.tool.timeouts_of(self.timeout_in_log_ms)
 
 
 class OpenCalls:
-    """The calls of an agent's tools that are open or being undone. `tools`: name in the log -> tool."""
+    """Tracks the unfinished calls of `tools`, which is keyed by each tool's name in the log."""
 
     def __init__(self, tools: Mapping[str, Tool]) -> None:
         self.tools = tools
         self.calls: dict[str, UnfinishedCall] = {}
         self.runs: dict[str, Run] = {}
-        """The runs of this process, until their calls are over and their tools have answered."""
+        """Local runs by call_id, kept until the call is closed and the tool has returned."""
         self.followed: Counter[str] = Counter()
-        """The calls that a task of this process opens, follows or rolls back."""
+        """By call_id, the number of local tasks that are opening, awaiting or rolling back the call."""
         self.lacking_tools: set[str] = set()
-        """The tools that this process lacks, and whose calls it has escalated."""
+        """Unregistered tools whose calls this process has escalated."""
         self.older_replicas = RecentOlderReplicas()
         self._with_target: dict[Target, set[str]] = {}
         self._targets: dict[str, Target] = {}
         self._silent: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_SILENT)
-        """The target of a call that was undone before its tool answered -> the newest equal calls, with their times."""
+        """Targets of calls undone before their tool returned -> (opened_ms, call_id) of the newest duplicates."""
 
     def __iter__(self) -> Iterator[UnfinishedCall]:
         return iter(self.calls.values())
 
     def follow(self, call_id: str) -> None:
-        """A task of this process looks after the call, until `leave`."""
+        """Mark the call as handled by a local task, so that recovery does not time it out. Pair with `unfollow`."""
         self.followed[call_id] += 1
 
     def leave(self, call_id: str) -> None:
-        """The task that has called `follow` is done with the call."""
         self.followed[call_id] -= 1
         if not self.followed[call_id]:
             del self.followed[call_id]
 
     def is_awaited(self, call_id: str) -> bool:
-        """Whether a caller in this process waits for the call."""
+        """Return whether a caller in this process is waiting for the call."""
         run = self.runs.get(call_id)
         return call_id in self.followed and not (run is not None and run.has_lost_caller)
 
     def is_in_flight(self, call_id: str) -> bool:
-        """Whether the call is open in any process, and is not given up."""
+        """Return whether the call is open in any process and not aborted."""
         call = self.calls.get(call_id)
         return call is not None and call.given_up_ms is None
 
     def is_tool_running(self, call_id: str) -> bool:
-        """Whether the tool of the call runs in this process, or its end is not in the log yet."""
+        """Return whether the tool started in this process and its outcome is not yet logged."""
         run = self.runs.get(call_id)
         return run is not None and run.is_at_work
 
     def note_try(self, run: Run) -> None:
-        """`run.task` is a new try of a finishing call. Its end wakes the call's compensation."""
+        """Register `run.task` as a new attempt of a finishing call. Its completion wakes the call's compensation."""
         assert run.task is not None
         self.runs[run.call_id] = run
         run.task.add_done_callback(partial(self._note_end_of_try, run.call_id))
@@ -142,22 +148,21 @@ class OpenCalls:
             self.calls[call_id].changed.set()
         self.forget_if_over(call_id)
 
-    # ---- equal calls ------------------------------------------------------------------------------------------------
+    # ---- duplicate calls ---------------------------------------------------------------------------------------------
 
     def with_target(self, target: Target | None) -> list[str]:
-        """The calls with this target that are given up, or open in another process. Some may be over."""
+        """Return the ids of calls on `target` that are aborted or open in another process. Some may have settled."""
         if target is None:
             return []
         return sorted(self._with_target.get(target, ()))
 
     def note_target(self, call_id: str, target: Target | None) -> None:
-        """Let equal calls wait for this one."""
+        """Index the call by target, so that its duplicates can wait for it."""
         if target is not None and call_id not in self._targets:
             self._targets[call_id] = target
             self._with_target.setdefault(target, set()).add(call_id)
 
     def drop_target(self, call_id: str) -> None:
-        """Let equal calls go on."""
         target = self._targets.pop(call_id, None)
         if target is not None:
             self._with_target[target].discard(call_id)
@@ -165,16 +170,16 @@ class OpenCalls:
                 del self._with_target[target]
 
     def equal_calls_since(self, call_id: str, target: Target | None, since_ms: int) -> list[str]:
-        """The calls that did not wait for a call's late answer. Its undo could remove their effects."""
+        """Return the duplicates opened after `since_ms`, whose effects a repeated undo of `call_id` could remove."""
         opened = [] if target is None else self._silent.get(target, [])
         return [later for opened_ms, later in opened if opened_ms > since_ms and later != call_id]
 
     def awaits_late_answer(self, tool: Tool, arguments: bytes) -> bool:
-        """Whether an equal call was undone before its tool answered."""
+        """Return whether a call with this target was undone before its tool returned."""
         return bool(self._silent) and target_of(tool, arguments) in self._silent
 
     def _note_silence(self, call: UnfinishedCall) -> None:
-        """Remember the target of a call whose tool never answered, because its request may still land."""
+        """Watch the target of an undone call whose tool never returned, since its request may still land."""
         if call.released is None or call.heard_ms is not None or is_undo(call.call_id):
             return
         dispatch = call.released.decision.dispatch
@@ -185,7 +190,7 @@ class OpenCalls:
             self._silent[target] = self._silent.get(target, [])
 
     def _note_equal_call(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
-        """Remember a call that has opened while an equal, undone call may still answer."""
+        """Record a newly opened call if its target is being watched."""
         if not self._silent or is_undo(call.call_id):
             return
         target = target_of(call.tool, arguments)
@@ -193,7 +198,7 @@ class OpenCalls:
             self._silent[target] = sorted([*self._silent[target], (opened_ms, call.call_id)])[-_SINCE:]
 
     def forget_if_over(self, call_id: str) -> None:
-        """Drop what is known of a call, if it is over and its tool does not run here any more."""
+        """Drop the call's run and target once it is closed and its tool is no longer running here."""
         run = self.runs.get(call_id)
         if call_id not in self.calls and (run is None or not run.is_at_work):
             self.runs.pop(call_id, None)
@@ -202,7 +207,7 @@ class OpenCalls:
     # ---- decisions --------------------------------------------------------------------------------------------------
 
     def take(self, found: CommittedDecision) -> UnfinishedCall | None:
-        """Take the next decision of its partition. Returns its call, if that is unfinished."""
+        """Apply a partition's next decision. Return the affected call if it is still unfinished."""
         decision = found.decision
         if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
             return None
@@ -223,17 +228,18 @@ class OpenCalls:
         return call
 
     def drop(self, call: UnfinishedCall) -> None:
-        """No process has work left for the call."""
+        """Stop tracking a call that needs no more work from any process."""
         self._note_silence(call)
         del self.calls[call.call_id]
         self.forget_if_over(call.call_id)
 
     def _note_mode(self, call: UnfinishedCall, opened_ms: int) -> None:
+        """Treat a non-finishing call of a finishing tool as a sign that an older replica is still running."""
         if call.tool.finishes and not call.finishes and not is_undo(call.call_id):
             self.older_replicas.note_call(call.tool.name, opened_ms)
 
     def _reopen(self, found: CommittedDecision) -> UnfinishedCall | None:
-        """Take up a call whose late answer has found no epoch left. None if only an operator can act on it."""
+        """Resume tracking a call that got a late result with no epochs left. None if only an operator can act."""
         decision = found.decision
         tool = self.tools.get(decision.tool or "")
         if tool is None or decision.incarnation is None:
@@ -252,7 +258,7 @@ class OpenCalls:
     def _released(
         self, call: UnfinishedCall | None, found: CommittedDecision, dispatch: Dispatch
     ) -> UnfinishedCall | None:
-        """Add or update the call of a dispatch, and return it. None if its tool is not one of this agent's."""
+        """Add or update the dispatched call and return it, or None if its tool is not registered."""
         call_id = found.decision.call_id
         token = FenceToken.from_dispatch(dispatch)
         tool = self.tools.get(dispatch.tool)

@@ -1,4 +1,4 @@
-"""The ToolCall that opens a run of a fenced call, with the labels that tie it to its conversation and key."""
+"""Build the ToolCall event that opens a fenced call, with its idempotency key and labels."""
 
 import os
 
@@ -20,9 +20,9 @@ _RANDOM_BYTES = 7
 def opening_event(
     calls: CallLog, request: Request, identity: Identity, number: int, lineage: Lineage | None, key: str | None
 ) -> ToolCall:
-    """The event that opens the run `number`.
+    """Build the ToolCall for one run of a call. A call runs again only if its earlier runs left no effect.
 
-    `lineage`: the earlier run whose inner calls it takes over. `key`: its idempotency key, if that is fixed already.
+    `lineage` is the earlier run whose nested calls this one inherits. `idempotency_key` overrides the default.
     """
     call_id = identity.run_id(number)
     tool = request.tool
@@ -44,10 +44,12 @@ def opening_event(
 
 
 def _idempotency_key(call_id: str, identity: Identity) -> str:
-    """A key keeps its idempotency key after the log has forgotten it, because backends deduplicate by it.
+    """Return the key by which the backend deduplicates the call.
 
-    Other ids come again for other calls, and in another log also with the same incarnation. So they get a random number
-    in its place. It is in the event, where the replicas of every release read it.
+    - A business key uses its call_id, which stays the same even after the call expires from the log.
+    - A random (minted) id is unique, so it uses the processor's default, which is based on the incarnation.
+    - Any other id can be reused by an unrelated call, in another log even with the same incarnation. It gets a random
+      suffix, stored in the event so that replicas of every release agree on it.
     """
     if identity.is_key:
         return call_id
@@ -57,7 +59,7 @@ def _idempotency_key(call_id: str, identity: Identity) -> str:
 
 
 def _labels(request: Request, identity: Identity, number: int, lineage: Lineage | None) -> dict[str, str]:
-    """The user's labels, and those by which an undo or an audit learns the conversation, outer call and key."""
+    """Combine the user's labels with those that link the call to its conversation, parent and key."""
     labels = {**request.labels, **tracing.labels()}
     if request.conversation is not None:
         labels[CONVERSATION] = as_label(request.conversation)

@@ -1,12 +1,16 @@
-"""All that a request writes before its tool may start.
+"""The writes that must succeed before a tool starts, so that any replica can later find and undo the call.
 
-1. Its entries in its conversation and in its outer call. They travel with the ToolCall. A rollback and the undo of the
-   outer call find the call by them. During an upgrade, a finishing call also bars the older replicas.
-   A keyed call records that its key is used. The call of a superseded run is refused.
-2. Its claims on its resources.
-3. The old state, in its `start` ledger.
+All go to ledgers (append-only lists in the log). The tool does not start if any is rejected.
 
-The tool does not start if any of these is refused.
+1. Entries in the conversation and the parent call (`request.outer`), by which rollbacks find the call. They are sent
+   concurrently with the ToolCall, and reveal whether the agent run has been superseded.
+2. For a keyed call, a record that the key is used. For a finishing call (`in_doubt="finish"`) during an upgrade, a
+   barrier that stops older replicas from undoing it.
+3. Claims on the call's resources.
+4. The prior state from `request.before`, which the undo restores.
+
+A finishing call may turn out to duplicate an earlier call of its conversation. It is then *redirected*: it fails with a
+NoEffect that names the earlier call, and the caller gets that call's result.
 """
 
 import asyncio
@@ -41,7 +45,7 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_
 
 
 class Prerequisites:
-    """The entries of one request. Call `begin_run` before each run that the request may open."""
+    """The writes of one request. Call `reset_for_run` when the request moves to another run of its call."""
 
     def __init__(self, services: Services, request: Request, waiting: EarlierCallWait) -> None:
         self._services = services
@@ -56,19 +60,16 @@ class Prerequisites:
         self._has_sent_entries = False
         self._entry_sent_s = 0.0
         self._waits_since: int | None = None
-        """The number of the conversation's entry which says that this request waits."""
+        """The position of the entry written by `record_waiting`."""
         self.equal_call: str | None = None
-        """The first call_id of an earlier call whose answer this request gets, in place of starting its tool."""
+        """The first call_id of the earlier call to which this request is redirected."""
         self.newest_run = 0
-        """For a key: the log has the runs before this one as without an effect."""
+        """For a keyed call, the newest run number in the log. No earlier run has an effect."""
         self.error: BaseException | None = None
-        """The reason why the tool did not start, if another run cannot help."""
+        """The error that kept the tool from starting, if another run cannot help."""
 
     def begin_run(self, identity: Identity, number: int, replaces: str | None) -> None:
-        """Prepare for the run `number` of a call.
-
-        `replaces` is the call_id of the run before this one, if that run was given up and is undone.
-        """
+        """Reset the per-run state. `replaced_call_id` is the previous run, if it was aborted and undone."""
         self._identity = identity
         self._number = number
         self._replaces = replaces
@@ -78,9 +79,10 @@ class Prerequisites:
     # ---- while the request waits ------------------------------------------------------------------------------------
 
     async def record_waiting(self) -> None:
-        """Enter once into the conversation that this request waits.
+        """Record in the conversation, once, that this request is waiting.
 
-        A waiting call is not in the log yet. By this entry it sees a rollback that begins while it waits.
+        A rollback cannot find a call that has not opened. Instead, the request later checks for rollbacks after this
+        entry.
         """
         if self._request.conversation is None or self._waits_since is not None:
             return
@@ -91,30 +93,33 @@ class Prerequisites:
         await self._check_exclusive_run(head)
 
     async def look_for_equal_call(self, call_id: str) -> None:
-        """Set `equal_call` before the call opens. A request that follows an equal call waits for no resource."""
+        """Set `duplicate_id` before the call opens, so that a redirected request need not wait for resources."""
         requested = self._requested(call_id)
         if self._request.conversation is not None and requested.target is not None:
             head = await self._calls.ledger(ledgers.conversation(self._request.conversation)).head()
             await self._find_equal_call(requested, head)
 
-    # ---- 1. the entries ---------------------------------------------------------------------------------------------
+    # ---- conversation and parent entries -----------------------------------------------------------------------------
 
     def send_entries(self, call_id: str) -> None:
-        """Send the entries beside the request's first ToolCall. A later ToolCall often finds another call's id."""
+        """Start writing the entries in the background, for the request's first ToolCall only.
+
+        Later ToolCalls often hit another call's id, so their entries are written only when needed.
+        """
         self._entries = None
         if not self._has_sent_entries:
             self._entries = self._services.spawn(self._write_entries(call_id))
         self._has_sent_entries = True
 
     async def enter_repetition(self, call_id: str) -> None:
-        """Write the entries of a request that has held them back until it knew the call with its key."""
+        """Write the entries that were deferred until the key conflict check had passed."""
         if not self._has_sent_entries:
             self.send_entries(call_id)
             await self._may_take_over(call_id)
 
     @property
     def has_business_key(self) -> bool:
-        """Whether the call has a key of its author. A transaction's name is a key too, but it sends no request."""
+        """Whether the call has a user-defined key. Transactions use keys too, but send nothing to a backend."""
         return self._identity.is_key and kind_of(self._identity.first_id) != TRANSACTION
 
     async def _record_key_use(self, run: Run) -> None:
@@ -122,16 +127,17 @@ class Prerequisites:
             run.shares_uuid = await used_keys.record_start(self._calls, CallRef(run.call_id, run.incarnation))
 
     async def may_try_again(self, run: Run) -> bool:
-        """Whether the request may begin a further try. A rollback, or a later call in the way, forbids it."""
-        # A rollback closes this ledger when it begins, and cancels the call only after the undos of later calls.
+        """Complete the writes for another attempt. Return False if a rollback or a conflicting call forbids it."""
+        # A rollback closes this ledger first, but cancels the call only after undoing all later calls.
         is_in_rollback = await self._calls.ledger(ledgers.inner(str(run.lineage))).is_closed()
         if is_in_rollback or not await self._may_take_over(run.call_id):
             return False
-        await self._record_key_use(run)  # the opener may have died before it could
+        # The process that opened the call may have died before recording this.
+        await self._record_key_use(run)
         return True
 
     async def _may_take_over(self, call_id: str) -> bool:
-        """Wait for the entries of a request that repeats a call. Returns whether it may start the tool."""
+        """Write or await the entries of a request that joins a call. Return whether it may start the tool."""
         if self._entries is None:
             self._entries = self._services.spawn(self._write_entries(call_id))
         try:
@@ -140,9 +146,9 @@ class Prerequisites:
             return False
 
     async def refusal_of_opener(self, call_id: str) -> NoEffect | None:
-        """For a request that repeats a call: the refusal that its opener owes if the call only stands for an equal one.
+        """For a joined call, return the redirect that the request which opened it was bound to send.
 
-        Returns None if the opener may have started the tool.
+        Return None if that request may have started the tool instead.
         """
         conversation = self._request.conversation
         is_own_first_run = self._identity is self._request.identity and not self._number
@@ -156,9 +162,9 @@ class Prerequisites:
         return _same_as(self.equal_call)
 
     async def _write_entries(self, call_id: str) -> bool:
-        """Enter the call into its outer call and its conversation. Returns whether the tool may start.
+        """Register the call with its parent and conversation, and return whether the tool may start.
 
-        It may not if the key has a later run, or if the request gets the answer of an equal call.
+        It may not if the key has a later run or the request is redirected.
         """
         writes: list[Awaitable[Any]] = []
         if self._request.outer is not None:
@@ -174,7 +180,7 @@ class Prerequisites:
         return self.newest_run <= self._number and self.equal_call is None
 
     async def _enter_outer_call(self, call_id: str, outer: Run) -> None:
-        """Append the call to its outer call's ledger. Raises OuterCallEndedError if that ledger is closed."""
+        """Append the call to its parent's ledger. Raise OuterCallEndedError if that ledger is closed."""
         inner = self._calls.ledger(ledgers.inner(str(outer.lineage)))
         keep_ms = max(run.tool.quiet_ms for run in outer.chain)
         entered = await inner.append(InnerCallEntry(call_id, self._tool.name, outer.lineage.call_id), keep_ms=keep_ms)
@@ -182,10 +188,10 @@ class Prerequisites:
             raise OuterCallEndedError
 
     async def _enter_conversation(self, call_id: str, name: str) -> None:
-        """Append the call to its conversation's ledger, so that a rollback and a history find it.
+        """Append the call to its conversation's ledger.
 
-        Raises OuterCallEndedError if this agent has begun a rollback of the conversation while the call waited.
-        Raises SupersededError.
+        Raise OuterCallEndedError if this agent started a rollback while the call waited, or SupersededError if a newer
+        exclusive run has taken over.
         """
         conversation = self._calls.ledger(ledgers.conversation(name))
         requested = self._requested(call_id)
@@ -204,7 +210,7 @@ class Prerequisites:
             await self._request.exclusive_run.check(head)
 
     def _requested(self, call_id: str) -> CallRequested:
-        """The entry for this call in its conversation's ledger. A finishing call without a key names its target."""
+        """Build the conversation entry. An unkeyed finishing call adds a target digest for duplicate detection."""
         request, identity = self._request, self._identity
         digest = None
         if self._tool.finishes and not identity.is_key:
@@ -221,26 +227,26 @@ class Prerequisites:
         )
 
     async def _find_equal_call(self, requested: CallRequested, head: LedgerHead | None) -> None:
-        """Set `equal_call` to the earlier call of the conversation whose answer this request gets, if there is one."""
+        """Set `duplicate_id` if this request should reuse the result of an earlier call in the conversation."""
         conversation = self._request.conversation
         if conversation is None or head is None:
             return
         equal_calls = self._services.equal_calls
         equal_call = await equal_calls.to_follow(conversation, head, requested, self._tool, self._replaces)
-        # The entries travel beside the ToolCall, so the request may have gone on to another call meanwhile.
+        # This runs concurrently with the ToolCall, so the request may have moved to another call id meanwhile.
         if requested.first_id == self._identity.first_id:
             self.equal_call = equal_call
 
     async def _read_newest_run(self) -> None:
-        """Set `newest_run` from the key's ledger. The log may have forgotten the first run, and know a later one."""
+        """Load `newest_run` from the key's ledger: run 0 may have expired while a later run still exists."""
         self.newest_run = await newest_run(self._calls, self._identity.first_id)
 
-    # ---- 2. and 3. the claims and the old state ---------------------------------------------------------------------
+    # ---- resource claims and prior state -----------------------------------------------------------------------------
 
     async def enter(self, run: Run, free: list[Free]) -> bytes | None:
-        """Finish the steps for a run that this request has opened. Returns the old state, if the request reads one.
+        """Finish all writes for an open run, and return the prior state, if the request reads one.
 
-        Raises NoEffect if the tool must not start.
+        Raise NoEffect if the tool must not start.
         """
         start = None
         try:
@@ -258,11 +264,12 @@ class Prerequisites:
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
     async def _write_start(self, run: Run, free: list[Free]) -> StartEntry | None:
-        """Wait for the entries, claim the resources, and store the old state. None if any of these is refused."""
+        """Await the entries, claim the resources and store the prior state. Return None if any is rejected."""
         if not await (self._entries or self._write_entries(run.call_id)):
             return None
         if asyncio.get_running_loop().time() - self._entry_sent_s > OPENING_WAIT_S / 2:
-            await self._check_exclusive_run(None)  # a newer run may have stopped waiting for this call to open
+            # Opening took so long that a newer exclusive run may have stopped waiting for this call.
+            await self._check_exclusive_run(None)
         await self._record_key_use(run)
         if self._needs_bar() and not await bar_older_replicas(self._calls, CallRef(run.call_id, run.incarnation)):
             return None
@@ -279,16 +286,16 @@ class Prerequisites:
         return start if entered is not None and entered.accepted else None
 
     def _needs_bar(self) -> bool:
-        """The bar costs a request. So outside of an upgrade, a call gets it only when it is in doubt."""
+        """Return whether older replicas may be running. If not, the barrier is deferred until the call is in doubt."""
         if not self._tool.finishes:
             return False
         return self._services.unfinished.older_replicas.may_run(self._tool.name, self._calls.now_ms())
 
     async def _warn_later_undos(self, run: Run) -> None:
-        """Enter this call into the ledger of its target, if an equal, earlier call may still answer.
+        """Record this call under its target if an undone duplicate may still return a late result.
 
-        A late answer causes another undo, perhaps in a process that has not read of this call yet. That undo finds the
-        entry, and escalates in place of removing this call's effect.
+        That result triggers another undo, possibly in a process that has not seen this call yet. The undo finds the
+        entry and escalates instead of removing this call's effect.
         """
         arguments = self._request.arguments
         follows_an_undo = self.waiting.follows_an_undo or self._replaces is not None
@@ -301,5 +308,4 @@ class Prerequisites:
 
 
 def _same_as(equal_call: str) -> NoEffect:
-    """The refusal of a call whose caller gets the answer of `equal_call`."""
     return NoEffect(json.dumps({SAME_AS: equal_call}))

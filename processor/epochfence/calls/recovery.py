@@ -1,12 +1,16 @@
-"""Recovers the calls of every process of an agent, also of those that have died. It is the policy of a compensator.
+"""Recover an agent's unfinished calls, including those of replicas that have died.
 
-The compensator reads the decisions and runs the undos. This policy
+Each replica has a `Compensator`, which consumes decisions and runs undos. `CallRecovery` is its policy. It:
 
-- closes a call whose tool has never started
-- fences a call that is still open shortly after its deadline, because a short program ends before the watchdog acts
-- retries an undo after its call is escalated, with exponential backoff
-- asks for a new epoch if a late answer has found none left, unless an operator has kept the call
-- lets an undo wait until its call has settled, and ends that wait if the process ends.
+- closes calls whose tool never started
+- *fences* overdue calls: it sends a Timeout, which starts a new epoch and dispatches the undo. The processor's watchdog
+  would do so too, but too late for a short-lived program
+- keeps retrying the undo of an escalated call, with exponential backoff
+- requests an extra epoch for a late result if none is left, unless an operator chose to keep the effect
+- lets undos wait out the settle time, in which a request can still land, and cuts that wait short at shutdown.
+
+Raising `NoAnswer` ends an undo attempt without reporting success or failure. A *finishing* call (`in_doubt="finish"`)
+is completed by lookup or retry instead of being undone.
 """
 
 import asyncio
@@ -53,22 +57,22 @@ from epochfence.system.asyncio_compat import timeout
 log = Log()
 
 OVERDUE_AFTER_MS = 2_000
-"""Time after a deadline that is left to the process which has made the call."""
+"""How long after a deadline the call's own process has to act before other replicas do."""
 CLOSING_MS = 60_000
-"""The longest time for the undos at the end of a process."""
+"""The maximum time spent on undos at shutdown."""
 _CLOSING_FOR_OTHERS_MS = 12_000
-"""At its end, a process waits only this long for the last undo of another process's call."""
+"""How long shutdown waits for the final undo of another process's call."""
 _LOOK_EVERY_S = 0.5
 _TIMER_SLACK_MS = 100
 _UNDOS_AT_ONCE = 100_000
-"""Most of them wait: for their call to settle, or for the undos of inner calls."""
+"""High because most undos are idle, waiting for the settle time or for nested undos."""
 
 
 class CallRecovery(RecoveryPolicy):
-    """The recovery of an agent's calls. It works while the `async with` block of its `compensator` lasts."""
+    """The recovery policy of one replica. It is active inside `async with self.compensator`."""
 
     positions_suffix = " 4"
-    """Version 0.2.0 moved the positions under the plain name past the escalated undos."""
+    """Avoids the offsets that version 0.2.0 stored without a suffix, which skip escalated undos."""
     has_dependent_undos = True
 
     def __init__(
@@ -98,45 +102,43 @@ class CallRecovery(RecoveryPolicy):
         self._skipped_calls = SkippedCalls(calls.connection, unfinished.tools)
         self._agent = agent
         self._began_ms = 0
-        """When the log was first read to its end. Earlier decisions may have been skipped."""
+        """When this replica first caught up with the log. Earlier decisions may have been skipped."""
         self.has_read_the_log = asyncio.Event()
         self._looking_after: asyncio.Task[None] | None = None
         self._adopted: set[str] = set()
         """Calls of other processes that this process has fenced."""
         self._closing_ms: int | None = None
         self._waits_until_ms = math.inf
-        """The latest undo that a close with a time limit can wait for."""
         self.observers: list[Callable[[Decision], None]] = []
-        """Each gets every decision, before the unfinished calls do."""
+        """Callbacks that receive each decision before it is applied to the open calls."""
         self._left: set[str] = set()
+        """Calls whose final undo is due after shutdown, and is left to another replica or the next start."""
         self._has_told_of_waiting = False
 
     def also_alerts_for(self, tool: str) -> bool:
-        """Whether this process has escalated a call because it lacks this tool."""
+        """Return whether this process has escalated a call because this tool is not registered."""
         return tool in self._unfinished.lacking_tools
 
     async def deliver_alert(self, cause: CommittedDecision, send: Callable[[], Awaitable[None]]) -> bool:
-        """Have one replica send the alert."""
         return await self._alerts.deliver(cause, send)
 
     def is_made_here(self, call_id: str) -> bool:
-        """Whether this process has made the call, or has taken it over."""
+        """Return whether this process made the call or has adopted it."""
         return call_id in self._unfinished.runs or call_id in self._unfinished.followed or call_id in self._adopted
 
     def head_start_ms(self, call: UnfinishedCall) -> int:
-        """Time that this process leaves each run of an undo to the process which has made the call."""
+        """Return how long to delay an undo attempt, so that the call's own process gets to run it first."""
         if self.is_made_here(call.call_id):
             return 0
         return min(OTHERS_FIRST_MS, call.timeout_in_log_ms // 2)
 
-    # ---- reading ----------------------------------------------------------------------------------------------------
+    # ---- consuming decisions -----------------------------------------------------------------------------------------
 
     def tool_prefix(self) -> str:
-        """The agent's name, if it begins the names of all its tools."""
         return self._agent if all(name.startswith(self._agent) for name in self._unfinished.tools) else ""
 
     async def until_current(self) -> None:
-        """Wait until the unfinished calls reflect all that is committed now. Raises ClusterError after a timeout."""
+        """Wait until the open calls reflect every decision committed so far. Raise ClusterError on timeout."""
         try:
             async with timeout(self._calls.answer_timeout_ms / 1000):
                 await retry(self.compensator.until_current)
@@ -147,27 +149,29 @@ class CallRecovery(RecoveryPolicy):
             ) from None
 
     async def equal_calls_since(self, run: CompensationRun, target: Target, since_ms: int) -> list[str]:
-        """The calls that did not wait for the late answer of this call. Its undo could remove their effects."""
+        """Return the calls with this target opened after `since_ms`, whose effects this undo could remove."""
         await self.until_current()
         call = self.live(run)
         was_closed = call.released is not None and call.released.decision.status is Status.COMMITTED
         was_released = was_closed or call.reopened_by is not None
+        # A late result can reopen a call from before this replica's start offset. Its duplicates are then not in memory
+        # either, so search the skipped part of the log.
         may_be_skipped = was_released and self.compensator.has_skipped and since_ms < self._began_ms
         skipped = await self._skipped_calls.find_equal_calls(target, since_ms) if may_be_skipped else []
         others = [call_id for call_id in skipped if call_id != call.call_id]
         return self._unfinished.equal_calls_since(call.call_id, target, since_ms) + others
 
     def on_caught_up(self) -> None:
-        """Look for abandoned calls from now on, while any call is unfinished."""
+        """Start the sweep for abandoned calls, which runs while any call is unfinished."""
         self._began_ms = self._began_ms or self._calls.now_ms()
         self.has_read_the_log.set()
         if self._unfinished.calls and self._looking_after is None:
             self._looking_after = self.compensator.spawn(self._look_after_calls(), delays_end=False)
 
     def take(self, found: CommittedDecision) -> None:
-        """Update the unfinished calls with the next decision.
+        """Apply a decision to the open calls.
 
-        A call whose undo has used up its epochs stays open here, so that its undo is tried on, unless no try can help.
+        If a failed undo has used up the call's epochs, keep retrying it locally, unless retrying cannot help.
         """
         for observe in self.observers:
             observe(found.decision)
@@ -187,7 +191,7 @@ class CallRecovery(RecoveryPolicy):
             self._adopted.discard(decision.call_id)
 
     def on_start(self, without_function: list[OpenDispatch]) -> None:
-        """Name the undos that this agent owes, and that none of its tools can run."""
+        """Warn about this agent's pending undos that have no registered tool."""
         debts = [opened for opened in without_function if is_of_agent(opened.tool, self._agent)]
         if debts:
             log.warning(
@@ -198,7 +202,7 @@ class CallRecovery(RecoveryPolicy):
             )
 
     def held(self, positions: Mapping[int, int]) -> Mapping[int, int]:
-        """The next start must see every unfinished call from its first decision."""
+        """Hold back the stored offsets, so that a restart reads each unfinished call from its first decision."""
         held = dict(positions)
         for partition, offset in (call.place for call in self._unfinished):
             held[partition] = min(offset, held.get(partition, offset))
@@ -220,16 +224,17 @@ class CallRecovery(RecoveryPolicy):
             return
         idle = [call for call in self._unfinished if self._may_never_have_started(call)]
         for call in idle:
+            # Check each call only once.
             call.opening = None
         await _run_all([close_if_never_started(self._calls, call) for call in idle])
 
     def _may_never_have_started(self, call: UnfinishedCall) -> bool:
-        """The first half of the timeout is left to a repetition, which takes the right and starts the tool."""
         if call.opening is None or call.given_up_ms is not None or call.runner != self._calls.source:
             return False
         if self.is_made_here(call.call_id) or not may_have_unused_right(call.opening):
             return False
         timeout_ms, _ = call.timeouts_ms
+        # Leave the first half of the timeout for a repeated request to start the tool.
         return self._calls.now_ms() >= (call.opened_ms or 0) + timeout_ms // 2
 
     async def _fence_overdue_calls(self) -> None:
@@ -246,11 +251,11 @@ class CallRecovery(RecoveryPolicy):
         )
 
     async def _fence(self, call: UnfinishedCall) -> None:
-        """Ask for a new epoch: for a late answer that has found none left, or for a call whose process is silent."""
+        """Request a new epoch, either for a late result or because the call's process shows no sign of life."""
         if call.needs_epoch:
             await self._fence_for_late_answer(call)
             return
-        # The answer also sets the clock, so a process with a wrong clock ends no call of another.
+        # The ledger response also syncs the log clock, so local clock skew cannot abort another process's call.
         alive_until_ms = await (self._in_doubt_until_ms(call) if call.finishes else self._beats_until_ms(call))
         if call.tool.idempotent and not call.finishes:
             alive_until_ms = max(alive_until_ms, await self._newest_try_until_ms(call))
@@ -259,10 +264,10 @@ class CallRecovery(RecoveryPolicy):
             await self._send_timeout(call, Cause.WATCHDOG)
 
     async def _fence_for_late_answer(self, call: UnfinishedCall) -> None:
-        """Only an operator's Timeout raises an epoch beyond `max_epochs`, so the fence sends one.
+        """Send an operator Timeout, the only event that can raise the epoch beyond `max_epochs`.
 
-        A kept call stays escalated: its answer probably reports the effect that the operator wanted to keep.
-        `needs_epoch` stays set until the log has answered, so that an outage of the log only delays the request.
+        A call that an operator kept stays escalated, since the late result probably reports that same effect.
+        `needs_epoch` is cleared only after the log responds, so an outage merely delays the request.
         """
         late = call.reopened_by if call.released is None else None
         is_left_to_operator = late is not None and await may_be_kept_by_operator(self._connection, late)
@@ -286,7 +291,7 @@ class CallRecovery(RecoveryPolicy):
             await ask(self._connection, watch, event, self._calls.answer_timeout_ms)
 
     async def _beats_until_ms(self, call: UnfinishedCall) -> int:
-        """The deadline that the heartbeats of a call have reached. Without ledgers it is the latest possible one."""
+        """Return the deadline set by the last heartbeat, or 0 if none. Without ledgers, assume the maximum."""
         timeout_ms, longest_ms = call.timeouts_ms
         heartbeats = self._calls.ledger(ledgers.heartbeats(CallRef(call.call_id, call.token.incarnation)))
         head = await heartbeats.head()
@@ -298,26 +303,27 @@ class CallRecovery(RecoveryPolicy):
         return beat.at_ms + HEARTBEATS_APART_MS + timeout_ms
 
     async def _newest_try_until_ms(self, call: UnfinishedCall) -> int:
-        """The deadline of a try that has replaced the first, or 0."""
+        """Return the deadline of the attempt that replaced the first one, or 0."""
         ledger = TriesLedger(self._calls, CallRef(call.call_id, call.token.incarnation), Tries(), finishes=False)
         return deadline_ms((await ledger.read()).tries, call.tool.settle_ms)
 
     async def _in_doubt_until_ms(self, call: UnfinishedCall) -> int:
-        """The time until which the caller of a finishing call may be waiting for a try or for `lookup`."""
+        """Return the time until which a finishing call's caller may still be waiting on an attempt or lookup."""
         timeout_ms, longest_ms = call.timeouts_ms
         opened_ms = call.opened_ms or 0
         ref = CallRef(call.call_id, call.token.incarnation)
         tries, entries = await TriesLedger(self._calls, ref, first_try(opened_ms, timeout_ms)).read()
-        if not entries:  # its process has died within the first try
+        # An empty ledger means that the process died during the first attempt.
+        if not entries:
             await bar_older_replicas(self._calls, ref)
         if tries.ending is not None:
             return 0
         return min(max(lease_end_ms(tries), quiet_ms(tries, call.tool.settle_ms)), opened_ms + longest_ms)
 
-    # ---- tries ------------------------------------------------------------------------------------------------------
+    # ---- undo attempts -----------------------------------------------------------------------------------------------
 
     def backoff_ms(self, opened: OpenDispatch, head_start_ms: int, usual_ms: int) -> int:
-        """The delay before a try. A refused undo uses up its epochs at once, so that it is escalated."""
+        """Return the delay before an undo attempt. A refused undo has none, so that it escalates quickly."""
         call = self._unfinished.calls.get(opened.call_id)
         if call is None or call.is_refused:
             return 0
@@ -328,7 +334,7 @@ class CallRecovery(RecoveryPolicy):
         return max(0, min(whole_ms, call.failed_ms + whole_ms - self._connection.now_ms()))
 
     def require_due(self, run: CompensationRun) -> UnfinishedCall:
-        """As `live`. It also postpones the try and raises NoAnswer if a failure in any replica has begun a backoff."""
+        """Like `require_live_call`, but postpone and raise NoAnswer during a backoff started by any replica."""
         call = self.live(run)
         is_retried = call.is_escalated and not call.is_refused and self._closing_ms is None
         if is_retried and self._backoff_left_ms(call) > _TIMER_SLACK_MS:
@@ -337,20 +343,20 @@ class CallRecovery(RecoveryPolicy):
         return call
 
     def beside_the_undos(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Run work that the end of this process waits for."""
+        """Start a background task that shutdown waits for."""
         task = self.compensator.spawn(work)
         inherit_abandonment(task)
         return task
 
     def live(self, run: CompensationRun) -> UnfinishedCall:
-        """The call of a try. Raises NoAnswer if a newer epoch goes on, or if the call is over."""
+        """Return the undo attempt's call. Raise NoAnswer if it has finished or moved to a newer epoch."""
         call = self._unfinished.calls.get(run.call_id)
         if call is None or call.token != run.token:
             raise NoAnswer
         return call
 
     def require_wanted(self, run: CompensationRun) -> None:
-        """As `live`, but an epoch that the watchdog has raised is no reason to stop: it asks for the same undo."""
+        """Like `require_live_call`, but accept a newer epoch from the watchdog, which requests the same undo."""
         call = self._unfinished.calls.get(run.call_id)
         released = None if call is None else call.released
         if released is None or released.decision.incarnation != run.token.incarnation:
@@ -359,7 +365,7 @@ class CallRecovery(RecoveryPolicy):
             self.live(run)
 
     def leave_to_a_person(self, run: CompensationRun) -> NoReturn:
-        """End a try of an undo that was refused. A caller may rely on the effect, so a try needs a new request."""
+        """Stop retrying a refused undo. Callers may now rely on the effect, so a retry needs an explicit request."""
         call = self.live(run)
         if not call.awaits_epoch:
             self._unfinished.drop(call)
@@ -367,9 +373,9 @@ class CallRecovery(RecoveryPolicy):
         raise NoAnswer
 
     async def pause(self, run: CompensationRun, until_ms: float, needed_until_ms: float = 0) -> None:
-        """Wait until this time of the log's clock, or until the next decision about the call.
+        """Wait until `until_ms` (log time) or the next decision about the call.
 
-        Raises NoAnswer as `live` does, and if this process ends before `until_ms` or `needed_until_ms`.
+        Raise NoAnswer if the attempt is stale, or if shutdown cannot wait for both `until_ms` and `needed_until_ms`.
         """
         call = self.live(run)
         if self._closing_ms is not None:
@@ -388,29 +394,28 @@ class CallRecovery(RecoveryPolicy):
                 await call.changed.wait()
         self.live(run)
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- shutdown ----------------------------------------------------------------------------------------------------
 
     def plan_close(self, within_ms: int) -> None:
-        """Leave the undos that are due after this time to others."""
+        """Set the shutdown deadline. Undos due after it are left to other processes."""
         self._waits_until_ms = self._calls.now_ms() + within_ms
 
     async def before_stopping(self) -> None:
-        """A short program fences the calls that earlier ones have left open."""
+        """Sweep once more, so that even a short-lived program recovers the calls of its predecessors."""
         await self._close_never_started_calls()
         await self._fence_overdue_calls()
 
     def on_stopping(self) -> None:
-        """Wake the waiting undos, so that each checks whether this process can wait for it."""
+        """Wake the waiting undos, so that each checks whether it can finish before shutdown."""
         self._closing_ms = self._calls.now_ms()
         for call in self._unfinished:
             call.changed.set()
 
     def leaves_to_others(self, call_id: str) -> bool:
-        """Whether the call's last undo is due too late for this process."""
         return call_id in self._left
 
     async def close(self) -> None:
-        """Stop looking for abandoned calls, and warn if last undos are left to another replica or the next start."""
+        """Stop the sweep, and warn about deferred undos."""
         await end_tasks([] if self._looking_after is None else [self._looking_after])
         await self._skipped_calls.close()
         left = [call.call_id for call in self._unfinished if call.call_id in self._left]
@@ -423,7 +428,7 @@ class CallRecovery(RecoveryPolicy):
 
 
 async def _run_all(steps: list[Coroutine[Any, Any, None]]) -> None:
-    """Run the steps side by side. A step that cannot reach the log is dropped, because the watchdog ends each call."""
+    """Run the coroutines concurrently, ignoring log errors: the watchdog eventually times out every call."""
     for ended in await asyncio.gather(*steps, return_exceptions=True):
         if isinstance(ended, BaseException) and not isinstance(ended, EpochfenceError):
             raise ended

@@ -1,16 +1,16 @@
-"""The rules for the end of a request, as pure functions. `lifecycle.py` reads the facts and waits.
+"""Pure rules for whether a request returns an existing outcome or runs the tool again. `lifecycle.py` does the I/O.
 
-A call has one *run* after another, each with a call_id of its own. A request goes through them from the first, and
-decides at the end of each:
+A call has one or more *runs*, each with its own call_id. A request visits them in order:
 
-1. A request that has started the tool of the run gets that run's end, whatever it is.
-2. A success is the answer, unless it is rolled back.
-3. A run that has not started, or has asked a question, is followed by the next run.
-4. A run that only stands for an earlier, equal call leads to that call.
-5. A run that the tool has refused is followed by the next run.
-6. A run that was given up or rolled back is the end. But a key, and a finishing call whose work is still wanted, wait
-   for the undo, and the next run follows if the effect is gone.
-7. Rules 5 and 6 begin no run if the step has had an effect since. Its program has then relied on the failure.
+1. If this request started the run's tool, return the outcome, whatever it is.
+2. If the run succeeded and was not rolled back, return its result.
+3. If the tool never started, or stopped to ask for input, go to the next run.
+4. If the run was redirected to an earlier duplicate call, follow that call.
+5. If the tool refused (failed without effect), go to the next run.
+6. If the run was aborted or rolled back, return that outcome. However, a keyed call, or an `in_doubt="finish"` call
+   that is still needed, waits for the undo and goes to the next run if the effect is gone.
+7. Rules 5 and 6 start no run if the same agent step has since had another effect. For example, if booking hotel A
+   failed and the step booked hotel B instead, replaying the step must not book A too.
 """
 
 from dataclasses import dataclass, replace
@@ -37,48 +37,45 @@ Outcome = Committed | Failed | Compensating | Compensated | Escalated | Cancelle
 
 @dataclass(frozen=True, slots=True)
 class RunEnd:
-    """The facts about a run that this request has not started."""
+    """The inputs to the rules, for a run whose tool this request did not start."""
 
     outcome: Outcome
     undo: Opened | None = None
     """For a success: the state of the call that rolls it back."""
     is_forgotten: bool = False
-    """The log has forgotten the run since it gave the outcome."""
+    """Whether the run has expired from the log since its outcome was read."""
     is_wanted: bool = False
-    """Whether the call may run anew after an undo (rule 6)."""
+    """Whether the call may run again after an undo (rule 6)."""
     has_waited: bool = False
-    """Whether the request has waited for the undo."""
     has_step_gone_on: bool | None = None
-    """None until the log was asked."""
+    """Whether the step has had a later effect (rule 7). None until checked."""
 
     @property
     def given_up(self) -> Standing:
-        """The state of the call whose compensation removes the effect."""
+        """The state of the undo call if there is one, otherwise the run's own outcome."""
         return self.outcome if self.undo is None else self.undo
 
 
 class NextStep(Enum):
-    """The next step of a request at the end of a run."""
-
     ANSWER = auto()
     NEXT_RUN = auto()
     SAME_RUN = auto()
-    """Open the run again, because its call_id is free."""
+    """The run has expired, so its call_id can be opened again."""
     FOLLOW_EQUAL_CALL = auto()
     WAIT_FOR_UNDO = auto()
     ASK_ABOUT_STEP = auto()
 
 
 def is_own_end(outcome: Outcome, *, has_started: bool) -> bool:
-    """Rule 1: whether a request that has opened a run gets this outcome as its answer.
+    """Rule 1: return whether the request that opened a run returns this outcome.
 
-    It does if it has started the tool, or if the run was fenced before that. Only a failure without a start leads on.
+    That includes a run aborted before its tool started. Only a failure without a start falls to the other rules.
     """
     return has_started or not isinstance(outcome, Failed)
 
 
 def next_step(end: RunEnd) -> NextStep:
-    """The step that rules 2 to 7 give for these facts. Two steps only ask for more facts: a wait, and a question."""
+    """Apply rules 2 to 7. After WAIT_FOR_UNDO or CHECK_STEP, update `completed` and call this again."""
     if end.is_forgotten:
         return NextStep.SAME_RUN
     if isinstance(end.outcome, Committed) and end.undo is None:
@@ -99,7 +96,7 @@ def next_step(end: RunEnd) -> NextStep:
 
 
 def answer_of(end: RunEnd, *, is_undo_refused: bool) -> Outcome:
-    """The outcome for the caller. A success that is rolled back has the state of its undo, under its own call_id."""
+    """Return the caller's outcome. A rolled-back success shows its undo's state under the original call_id."""
     state = end.given_up
     if isinstance(state, Compensated) and is_undo_refused:
         state = Escalated(state.call_id, state.incarnation, state.epoch, state.reason)
@@ -111,7 +108,7 @@ def answer_of(end: RunEnd, *, is_undo_refused: bool) -> Outcome:
 
 
 def is_dead_end(end: RunEnd) -> bool:
-    """Whether the caller gets a failure, and no repetition can succeed without an operator."""
+    """Return whether the caller gets a failure that no repeated request can fix without an operator."""
     if isinstance(end.given_up, Committed | UnderWay):
         return False
     if end.has_step_gone_on or isinstance(end.given_up, Escalated):
@@ -120,5 +117,5 @@ def is_dead_end(end: RunEnd) -> bool:
 
 
 def is_final(outcome: Outcome) -> bool:
-    """Whether the caller knows how the call has ended. Otherwise its conversation is told of the end later."""
+    """Return whether the outcome is final for the caller. If not, its conversation is notified later."""
     return is_over(outcome) or isinstance(outcome, Committed | Failed)

@@ -1,4 +1,4 @@
-"""A request for a fenced call, its end, and the services of its process."""
+"""The input (`Request`) and result (`Ended`) of a fenced call, and the `Services` shared by a process's calls."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
@@ -24,7 +24,7 @@ from epochfence.system.bulkhead import Bulkhead, Slot
 
 
 class OuterCallEndedError(EpochfenceError):
-    """The call, transaction or conversation around a call has ended or was rolled back. No tool has started."""
+    """The parent call, transaction or conversation has ended or was rolled back. The tool did not start."""
 
     def __init__(self, why: str = "the call or transaction around it has ended") -> None:
         super().__init__(why)
@@ -32,20 +32,20 @@ class OuterCallEndedError(EpochfenceError):
 
 @dataclass(slots=True)
 class Request:
-    """A request for a call. Its functions run in the event loop of the connection.
+    """A request to run a tool. Its callbacks run on the connection's event loop.
 
-    - `execute`: runs the tool and returns its answer. It raises NoEffect if the tool did nothing. If the payload of
-      that is a JSON object with `"asks"`, the tool has asked a question, and its next run keeps the inner calls.
-    - `outer`: the run within which this call is made.
-    - `before`: reads the old state, as UTF-8, when the call has its `resources`.
-    - `alone_on`: values of `Tool.target`, the call's own first. The call also waits for open calls with these targets.
-      Unlike `resources`, this costs no request to the log, and it sees another process's call only once that is read.
-    - `last_arguments`: gives the arguments anew when nothing is in the call's way any more.
-    - `target`: the value of `Tool.target` for the arguments, if the caller has it already.
-    - `note`: further fields for the call's entry in its conversation.
-    - `undo_if_cancelled`: give the call up when the last request that waits for it is cancelled.
-    - `needs_thread`: each attempt first waits for one of the tool's slots.
-    - `exclusive_run`: the tool does not start if this run is superseded.
+    - `execute`: runs the tool and returns its result, or raises NoEffect if the tool did nothing. A NoEffect payload
+      that is a JSON object with `"asks"` means that the tool needs input; its next run inherits the nested calls.
+    - `outer`: the parent run, if this call is nested in another tool or a transaction.
+    - `before`: reads the state that an undo would restore, as UTF-8. Called once `resources` are claimed.
+    - `alone_on`: `Tool.target` values, this call's own first. The call waits for open calls with these targets. Unlike
+      `resources`, this needs no log request, but it sees another process's call only after consuming its decision.
+    - `last_arguments`: recomputes the arguments once nothing blocks the call.
+    - `target`: the precomputed value of `Tool.target`, if available.
+    - `note`: extra fields for the call's entry in the conversation ledger.
+    - `undo_if_cancelled`: abort the call when the last request waiting for it is cancelled.
+    - `needs_thread`: each attempt first waits for one of the tool's thread slots.
+    - `exclusive_run`: the tool does not start if a newer agent run has superseded this one.
     """
 
     tool: Tool
@@ -67,7 +67,7 @@ class Request:
 
 
 class Ended(NamedTuple):
-    """The end of a request. `run` is None if another request has opened the call."""
+    """The result of a request. `run` is None if another request opened the call."""
 
     outcome: Outcome
     run: Run | None
@@ -75,7 +75,7 @@ class Ended(NamedTuple):
 
 @dataclass(slots=True)
 class Services:
-    """The parts that all calls of a process use."""
+    """The components shared by all calls of a process."""
 
     calls: CallLog
     agent: str
@@ -86,11 +86,11 @@ class Services:
     wait_timeout_ms: int
     equal_calls: DuplicateCalls
     until_current: Callable[[], Awaitable[None]]
-    """Waits until `unfinished` reflects all that is committed now. Raises ClusterError."""
+    """Waits until `open_calls` reflects every decision committed so far. Raises ClusterError."""
     slots: Bulkhead = field(default_factory=Bulkhead, kw_only=True)
 
     def request_slot(self, request: Request, *, is_retry: bool) -> Slot | None:
-        """Queue for a thread, if the tool needs one. A retry goes first, because its call is open and time runs."""
+        """Queue for a thread if the tool needs one. Retries have priority, since their timeout is already running."""
         if not request.needs_thread:
             return None
         outer_runs = [] if request.outer is None else request.outer.chain
@@ -98,19 +98,19 @@ class Services:
         return self.slots.request(request.tool.name, depth, goes_first=is_retry)
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
-        """Run work that the end of the process waits for. Its error is for the tasks that await it."""
+        """Start a task that shutdown waits for. Its exception is left to whoever awaits it."""
         return self.running.spawn(work)
 
     def call_run(self, history: CallHistory) -> CallRun:
-        """The planner's side of the call that `history` watches."""
+        """Create the planner object that sends the events of the call watched by `history`."""
         return CallRun(self.calls.connection, history, self.calls.source, self.calls.answer_timeout_ms, self.running)
 
     def opened_ms(self, call_id: str) -> int:
-        """The log's time of a call's opening, or now if this process has not read the opening yet."""
+        """Return when the call opened, in log time, or the current time if that decision has not been read yet."""
         call = self.unfinished.calls.get(call_id)
         return self.calls.now_ms() if call is None or call.opened_ms is None else call.opened_ms
 
     def record_heartbeat(self, run: Run) -> None:
-        """Tell the other replicas that the tool is still at work."""
+        """Notify other replicas that the tool is still running."""
         heartbeats = self.calls.ledger(ledgers.heartbeats(CallRef(run.call_id, run.incarnation)))
         self.spawn(heartbeats.append(Heartbeat(round(run.paused_s * 1000)), keep_ms=run.tool.quiet_ms))

@@ -1,11 +1,12 @@
-"""The queue of the replicas that wait for one resource. Without it, all would open their calls each time it is free.
+"""A cross-process ticket queue for one resource, which prevents a thundering herd each time it becomes free.
 
-1. The first waiting call of a process takes a ticket in the ledger `queue`.
-2. It watches that ledger, which costs no request, until the earlier tickets have left.
-3. It claims the resource as any call does, and leaves the queue when it has ended.
+1. The first waiting call of each process appends to the resource's queue ledger (an append-only list in the log). The
+   entry's position is its ticket number.
+2. It watches the ledger, without polling, until all earlier tickets have left.
+3. It claims the resource as usual, and leaves the queue when it has ended.
 
-Only the claims keep calls apart, so a call may safely go out of turn. It does if the resource is free and the queue
-stands still, because the process in front of it may have died.
+The queue is advisory: mutual exclusion comes from the claims in `resources.py`. A call jumps the queue if the resource
+is free and the queue has stalled, since the process ahead may have died.
 """
 
 import asyncio
@@ -23,23 +24,21 @@ from epochfence.protocol.conventions.fleet import QueueEntry, QueueJoined, Queue
 from epochfence.protocol.ledgers import PREFIX, ledger_answer
 
 _PATIENCE_S = 1.0
-"""A queue may stand still this long for each ticket in front. So waiters behind a dead one do not all go at once."""
+"""Multiplied by the number of tickets ahead, so that waiters behind a dead process do not all jump at once."""
 _MAX_PATIENCE_S = 5.0
 _MAX_ENTRIES_BACK = 512
 
 
 class TicketsAhead:
-    """The tickets that still wait in front of `ticket`. It takes the ledger's entries in any order."""
+    """Tracks the tickets still waiting ahead of `ticket`. Entries may be applied in any order."""
 
     def __init__(self, ticket: int) -> None:
         self._ticket = ticket
         self._joined: dict[int, str] = {}
         self._left: set[int] = set()
         self.served = 0
-        """The newest ticket that has had its turn."""
 
     def take(self, number: int, entry: QueueEntry) -> None:
-        """Add the entry with this number."""
         if isinstance(entry, QueueJoined):
             if number < self._ticket:
                 self._joined[number] = entry.call_id
@@ -50,18 +49,17 @@ class TicketsAhead:
 
     @property
     def call_ids(self) -> list[str]:
-        """The calls of the tickets, from the front of the queue."""
+        """The waiting calls, in queue order."""
         waiting = sorted(self._joined.keys() - self._left)
         return [self._joined[ticket] for ticket in waiting if ticket > self.served]
 
 
 def watch_queue(calls: CallLog, resource: str) -> Watch:
-    """Watch the decisions about the queue of a resource."""
     return calls.connection.watch(PREFIX + name_in_log(fleet.queue(resource).name))
 
 
 def _entry_in(committed: CommittedDecision) -> tuple[int, QueueEntry | None]:
-    """The entry that a decision about a queue has added, if any, behind its number."""
+    """Return (position, entry) for the append in this decision. The entry is None if nothing was appended."""
     answer = ledger_answer(committed.decision)
     if answer is None:
         return 0, None
@@ -69,13 +67,13 @@ def _entry_in(committed: CommittedDecision) -> tuple[int, QueueEntry | None]:
 
 
 def is_ticket_of_another(committed: CommittedDecision, waiter: str) -> bool:
-    """Whether a decision about a queue gives a ticket to another process than `waiter`."""
+    """Return whether the decision issues a ticket to a process other than `waiter_id`."""
     _, entry = _entry_in(committed)
     return isinstance(entry, QueueJoined) and entry.waiter != waiter
 
 
 class Ticket:
-    """The place of one call in the queue of a resource. `is_running` says whether a call is known to run."""
+    """One call's position in a resource's queue. `is_running` tests whether a call_id is known to be running."""
 
     def __init__(self, calls: CallLog, resource: str, waiter: str, is_running: Callable[[str], bool]) -> None:
         self._calls = calls
@@ -89,7 +87,10 @@ class Ticket:
         """Whether another ticket was in front."""
 
     async def wait(self, call_id: str, until_free: Callable[[], Awaitable[object]], until_s: float) -> None:
-        """Take steps 1 and 2. It also returns at `until_s`. `until_free` waits until no call holds the resource."""
+        """Join the queue and wait for this ticket's turn or the deadline.
+
+        `wait_until_free` must block until no call holds the resource.
+        """
         with watch_queue(self._calls, self._resource) as watch:
             head = await self._ledger.append(QueueJoined(call_id, self._waiter))
             if head is None or not head.accepted:
@@ -104,6 +105,7 @@ class Ticket:
                 if await self._wait_for_move(ahead, watch, until_s) or any(map(self._is_running, ahead.call_ids)):
                     is_free = False
                 elif is_free:
+                    # The queue stayed stalled after the resource became free, so jump it.
                     break
                 else:
                     await until_free()
@@ -112,7 +114,8 @@ class Ticket:
 
     async def _read_ahead(self, head: LedgerHead) -> TicketsAhead:
         ahead = TicketsAhead(head.count)
-        with suppress(LogError):  # an archive has taken the older entries
+        # Older entries may have been archived.
+        with suppress(LogError):
             async for numbered in self._ledger.newest_first(head):
                 ahead.take(numbered.number, numbered.entry)
                 if numbered.number - 1 <= max(ahead.served, head.count - _MAX_ENTRIES_BACK):
@@ -120,7 +123,7 @@ class Ticket:
         return ahead
 
     async def _wait_for_move(self, ahead: TicketsAhead, watch: Watch, until_s: float) -> bool:
-        """Wait until a ticket in front has left. Returns False if the patience ends first."""
+        """Wait for a ticket ahead to leave. Return False on timeout."""
         waiting = len(ahead.call_ids)
         patience_s = min(waiting * _PATIENCE_S, _MAX_PATIENCE_S)
         until_s = min(until_s, asyncio.get_running_loop().time() + patience_s)
@@ -133,7 +136,7 @@ class Ticket:
         return False
 
     async def leave(self) -> None:
-        """Let the next ticket go on. If the log does not answer, that one goes on when its patience ends."""
+        """Leave the queue, best effort. If the write fails, the next ticket proceeds after its stall timeout."""
         if self._number is not None:
             with suppress(EpochfenceError):
                 await self._ledger.append(QueueLeft(self._number, self._had_turn))

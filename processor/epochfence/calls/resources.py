@@ -1,16 +1,19 @@
-"""Calls on one resource run one after another, in all processes.
+"""Serialize calls on the same resource (a lock key such as `seat/12`) across all processes.
 
-1. A call waits until the newest claim of each of its resources is over. It holds nothing while it waits. If
-   several processes wait, they queue (`resource_queue`).
-2. It opens, and appends its claim with the count that it has seen. If another call was first, it ends without an
-   effect, and waits again.
-3. It reads the old state, and writes it into its `start` ledger. Only then the tool starts.
-4. An undo claims the resources again. It is refused if another call has had an effect since, or if an outer call
-   on the resource keeps its effect, because its tool may have written after its inner call. It first waits for
-   a later call that is being undone. `rollback.wait_limits` shows why these waits end.
-5. An operator may close a call while its undo runs. That undo holds the resources until its lease ends.
+Each resource has a ledger (an append-only list in the log) of *claims*. The newest claim is the lock.
 
-A claim names the claim `below` it: the newest one whose effect may stand. So step 4 reads no list of claims.
+1. A call waits, holding nothing, until the newest claimant of each of its resources has settled. Competing processes
+   queue (see `resource_queue`).
+2. It opens and appends its claim with a compare-and-set on the entry count. If it loses the race, it ends without
+   effect and waits again.
+3. It stores the prior state in its `start` ledger. Only then does the tool start.
+4. An undo claims the resources again. It is refused (`PersonNeeded`) if it could overwrite a later call's effect, or
+   that of a parent call on the same resource, which may have written after its nested call. If the later call is being
+   undone, it waits for that first; `rollback.wait_limits` explains why this cannot deadlock.
+5. If an operator closes a call during its undo, the undo holds the resources until its lease expires.
+
+Each claim links to the previous claim that may still have an effect, so step 4 follows links instead of scanning the
+ledger. For example, if A and then B set a price, B links to A, and A can be undone only after B.
 """
 
 import asyncio
@@ -42,11 +45,11 @@ CHANGED_SINCE = "a later call has changed the resource"
 OUTER_STAYS = "its outer call has the same resource, and the effect of that call stays"
 _REMEMBERED = 10_000
 _CONTENDED_S = 5.0
-"""After a process has met another one at a resource, its calls take tickets for this time."""
+"""How long calls keep using the cross-process queue after contention was last seen."""
 
 
 class BusyError(EpochfenceError):
-    """An earlier call was not over within the time that a call may wait. The waiting call was not opened."""
+    """The wait for an earlier call timed out. The waiting call was not opened."""
 
     def __init__(self, earlier: str | None) -> None:
         named = "" if earlier is None else f" ({earlier})"
@@ -54,40 +57,41 @@ class BusyError(EpochfenceError):
 
 
 class Free(NamedTuple):
-    """A resource that was free when its ledger had `entries` entries. `top`: the newest claim that may stand."""
+    """A resource that was free when its ledger had `entry_count` entries."""
 
     name: str
     entries: int
     top: CallRef | None
+    """The newest claimant whose effect may still exist."""
 
 
 class _LaterEffect(NamedTuple):
-    """A change that an undo must not overwrite. `call` is None if the claims cannot be followed to it."""
+    """A change that an undo must not overwrite. `call` is None if the chain of claims is broken."""
 
     call: CallRef | None
 
 
 class Resources:
-    """The resources of a log, for the calls of one process."""
+    """Waits for and claims resources on behalf of one process's calls and undos."""
 
     def __init__(self, calls: CallLog) -> None:
         self._calls = calls
         self._queues: dict[tuple[str, str], OrderedDict[asyncio.Event, None]] = {}
         self._succeeded: BoundedDict[tuple[str, int], None] = BoundedDict(_REMEMBERED)
         self._waiter = new_id()[:12]
-        """The name of this process in its tickets."""
+        """Identifies this process in cross-process queues."""
         self._contended_until_s: OrderedDict[str, float] = OrderedDict()
         self._queue_watches: dict[str, Watch] = {}
-        """For the resources that calls of this process wait for. They show the tickets of other processes."""
+        """Subscriptions that reveal other processes' tickets for the resources that local calls wait for."""
 
     def note_success(self, state: Committed) -> None:
-        """Remember that a call has succeeded, so that the next call on its resource need not ask the log about it."""
+        """Cache a success, saving the next call on the resource a state query."""
         self._succeeded[state.call_id, state.incarnation] = None
 
-    # ---- the queue in this process ----------------------------------------------------------------------------------
+    # ---- in-process queue --------------------------------------------------------------------------------------------
 
     def join_queue(self, place: tuple[str, str]) -> asyncio.Event:
-        """Enter the queue `place`. The returned event is set once the earlier calls of this process have left it."""
+        """Join the queue for (resource name, group). Return an event that is set on reaching the front."""
         is_first = asyncio.Event()
         queue = self._queues.setdefault(place, OrderedDict())
         if not queue:
@@ -96,7 +100,7 @@ class Resources:
         return is_first
 
     def leave_queue(self, place: tuple[str, str], is_first: asyncio.Event) -> None:
-        """Let the next call of this process go on, or forget the queue if it is empty."""
+        """Wake the next local waiter, or delete the queue if it is empty."""
         queue = self._queues[place]
         del queue[is_first]
         if queue:
@@ -108,35 +112,37 @@ class Resources:
             self.update_contention(name)
             self._queue_watches.pop(name).__exit__(None, None, None)
 
-    # ---- the queue of all processes ---------------------------------------------------------------------------------
+    # ---- cross-process queue -----------------------------------------------------------------------------------------
 
     def note_contention(self, name: str) -> None:
-        """Another process wants the resource too."""
         self._contended_until_s[name] = asyncio.get_running_loop().time() + _CONTENDED_S
         self._contended_until_s.move_to_end(name)
         if len(self._contended_until_s) > _REMEMBERED:
             self._contended_until_s.popitem(last=False)
 
     def update_contention(self, name: str) -> bool:
-        """Look for tickets, and return whether a call must take one. Call this from the front of the local queue."""
+        """Poll for other processes' tickets and return whether the resource is contended.
+
+        Call this only from the front of the local queue.
+        """
         if name not in self._queue_watches:
             self._queue_watches[name] = watch_queue(self._calls, name).__enter__()
-        with suppress(EpochfenceError):  # the next request reports it
+        # The next log request will raise the error.
+        with suppress(EpochfenceError):
             while (committed := next_now(self._queue_watches[name])) is not None:
                 if is_ticket_of_another(committed, self._waiter):
                     self.note_contention(name)
         return asyncio.get_running_loop().time() < self._contended_until_s.get(name, -math.inf)
 
     def ticket(self, name: str, is_running: Callable[[str], bool]) -> Ticket:
-        """A ticket that has not joined its queue yet."""
         return Ticket(self._calls, name, self._waiter, is_running)
 
-    # ---- the ledger -------------------------------------------------------------------------------------------------
+    # ---- claims ------------------------------------------------------------------------------------------------------
 
     async def free(self, name: str, own: Collection[str], until_s: float | None) -> Free | None:
-        """Wait until only the calls `own` hold the resource. Raises BusyError at `until_s`.
+        """Wait until no call outside `exempt_ids` holds the resource. Raise BusyError at the deadline.
 
-        If `until_s` is None, this does not wait, and returns None for a resource that is held.
+        Without a deadline, return None instead of waiting.
         """
         claims = self._calls.ledger(ledgers.resource(name))
         while True:
@@ -147,6 +153,7 @@ class Resources:
             claim = newest.entry
             has_waited = False
             top = claim.position.below
+            # The resource is held by the newest claimant and by those of its parents that claimed it too.
             for holder in (claim.call, *claim.position.under):
                 state = None
                 if holder.call_id not in own and holder not in self._succeeded:
@@ -158,8 +165,10 @@ class Resources:
                         await self._until_left(holder.call_id, free_at_ms, until_s)
                         has_waited = True
                 if holder is claim.call and not is_absent(state):
+                    # If the claimant is an undo that has not succeeded, the original call's effect remains.
                     top = claim.undoes or holder
             if has_waited:
+                # Another call may have claimed the resource during the wait.
                 continue
             if claim.call.call_id in own or not await self._is_undo_running(claim):
                 return Free(name, head.count, top)
@@ -174,7 +183,6 @@ class Resources:
         return lease is not None and self._calls.now_ms() < lease.runs_until_ms
 
     async def _until_lease_ends(self, claim: Claim, until_s: float) -> None:
-        """Raises BusyError if `until_s` comes first."""
         pauses = pauses_s()
         while await self._is_undo_running(claim):
             left_s = until_s - asyncio.get_running_loop().time()
@@ -183,21 +191,19 @@ class Resources:
             await asyncio.sleep(min(next(pauses), left_s))
 
     async def _has_left(self, state: Standing | None, free_at_ms: float) -> bool:
-        """Whether a call holds its resources no longer.
+        """Return whether a call has released its resources.
 
-        A call that needs an operator holds them only while its requests can land, or while its undo is retried.
+        An escalated call holds them only while its requests can still land or its undo is being retried.
         """
         if is_over(state):
             return True
-        if not isinstance(state, Escalated | Compensated):  # the second has a late result, which may need an operator
+        # Here `Compensated` is unsettled: it got a late result, which may need an operator too.
+        if not isinstance(state, Escalated | Compensated):
             return False
         return self._calls.now_ms() >= free_at_ms or await self._calls.refusal(state) is not None
 
     async def _until_left(self, call_id: str, free_at_ms: float, until_s: float) -> None:
-        """Wait until a call has left its resource, or until `free_at_ms` if that is still to come.
-
-        Raises BusyError if `until_s` comes first.
-        """
+        """Wait until the call releases the resource or a future `expiry_ms` passes. Raise BusyError at the deadline."""
         loop = asyncio.get_running_loop()
         free_in_s = (free_at_ms - self._calls.now_ms()) / 1000
         look_until_s = min(until_s, loop.time() + free_in_s + 0.01) if free_in_s > 0 else until_s
@@ -209,7 +215,7 @@ class Resources:
             raise BusyError(call_id)
 
     async def claim(self, run: Run, free: Sequence[Free]) -> dict[str, ClaimPosition] | None:
-        """Claim the resources for an open call. Returns its positions, or None if another call was first."""
+        """Claim the resources for an open call. Return its claim positions, or None if it lost a race."""
         around = [] if run.outer is None else run.outer.chain
         free_after_ms = None
         if run.tool.undo is None:
@@ -225,17 +231,17 @@ class Resources:
         return positions
 
     async def _enter(self, free: Free, claim: Claim, keep_ms: int) -> bool:
-        """Append a claim to a resource's ledger. Returns False if another claim has come since it was seen free."""
+        """Append the claim, or return False if the resource was claimed since it was seen free."""
         claims = self._calls.ledger(ledgers.resource(free.name))
         entered = await claims.append(claim, expect=free.entries, keep_ms=keep_ms)
         return entered is not None and entered.accepted
 
-    # ---- for an undo ------------------------------------------------------------------------------------------------
+    # ---- undo conflicts ----------------------------------------------------------------------------------------------
 
     async def claim_again(
         self, undo: CallRef, call: CallRef, positions: Mapping[str, ClaimPosition], keep_ms: int
     ) -> None:
-        """Take the resources of `call` for the open call `undo`. Raises PersonNeeded if one was changed since."""
+        """Claim the resources of `call` for its undo. Raise PersonNeeded if one has changed since."""
         while True:
             free = [await self._unchanged(name, undo, call, positions[name]) for name in sorted(positions)]
             for resource in free:
@@ -245,7 +251,7 @@ class Resources:
                 return
 
     async def _unchanged(self, name: str, undo: CallRef, call: CallRef, position: ClaimPosition) -> Free:
-        """Wait until a resource is free for an undo. Raises PersonNeeded if a later call has or may have changed it."""
+        """Wait until the resource is free for an undo. Raise PersonNeeded if a later call may have changed it."""
         own = {undo.call_id, call.call_id, *(outer.call_id for outer in position.under)}
         awaited: list[CallRef] = []
         while True:
@@ -265,16 +271,16 @@ class Resources:
         return free
 
     async def _until_undo_ends(self, call: CallRef) -> None:
-        """If the undo of a success has been opened, wait until it is over or escalated."""
+        """If the call is being rolled back, wait until its undo completes or is escalated."""
         async with aclosing(self._calls.states(undo_id(call.call_id))) as states:
             async for state in states:
                 if not isinstance(state, Permit | Compensating):
                     return
 
     async def until_outer_calls_end(self, call: CallRef, exempt: Collection[str]) -> None:
-        """Wait for the running outer calls that share a resource with `call`. Its undo could overwrite their writes.
+        """Wait for running parents that share a resource with `call`, since its undo could overwrite their writes.
 
-        `exempt`: the calls whose tools ask for the undo, and those that go with it.
+        `exempt_ids` are the parents that requested this rollback or are part of it.
         """
         positions = await self.positions_of(call)
         for outer in sorted({outer for position in positions.values() for outer in position.under}):
@@ -286,7 +292,7 @@ class Resources:
                         break
 
     async def held_around(self, call: CallRef) -> set[str]:
-        """The resources of a call and of its outer calls."""
+        """Return the resource names claimed by the call and its ancestors."""
         names: set[str] = set()
         seen = set()
         with suppress(LogError):  # an archived call holds nothing
@@ -303,10 +309,11 @@ class Resources:
 
     async def _has_undo_begun(self, call: CallRef) -> bool:
         lineage = (await self._calls.tool_call(*call)).labels.get(LINEAGE, str(call))
+        # An undo starts by closing the call's ledger of nested calls.
         return await self._calls.ledger(ledgers.inner(lineage)).is_closed()
 
     async def _has_outer_effect(self, position: ClaimPosition, going: Collection[str]) -> bool:
-        """Whether an outer call on the resource has succeeded or is kept, and is not being rolled back."""
+        """Return whether a parent on the resource succeeded or was kept, and is not being rolled back."""
         for outer in position.under:
             state = await self._calls.state(outer.call_id)
             if isinstance(state, Kept):
@@ -316,7 +323,7 @@ class Resources:
         return False
 
     async def is_changed_since(self, call: CallRef, going: Collection[str]) -> bool:
-        """Whether an undo of the call would be refused, after the calls `going` are undone. It waits for nothing."""
+        """Return, without waiting, whether the call's undo would be refused even after undoing `rollback_ids`."""
         for name, position in (await self.positions_of(call)).items():
             claim = await self._calls.ledger(ledgers.resource(name)).read_newest()
             top = None
@@ -332,10 +339,10 @@ class Resources:
     async def _later_effect(
         self, name: str, top: CallRef | None, call: CallRef, below: CallRef | None, going: Collection[str]
     ) -> _LaterEffect | None:
-        """The newest change that a call after `call` may have made to the resource. A forgotten call counts as one.
+        """Return the newest change that a later call may have made, or None. Expired calls count as changes.
 
-        This follows the claims down from `top`, the newest one, until it meets `call` or the claim `below` it. The
-        calls `going` are about to be undone, so they do not count.
+        Follow the claim links back from `last_writer` to `call` or its `previous_writer`, ignoring `rollback_ids`,
+        which are about to be undone.
         """
         while top not in (call, below):
             if top is None or (top.call_id not in going and await self._calls.has_effect(top.call_id) is not False):
@@ -347,10 +354,7 @@ class Resources:
         return None
 
     async def positions_of(self, call: CallRef) -> Mapping[str, ClaimPosition]:
-        """The place of a call among the claims of each of its resources, by their names.
-
-        Empty if it has not started.
-        """
+        """Return the call's claim positions by resource name. Empty if its tool has not started."""
         start = await self._calls.ledger(ledgers.start(call)).read_newest()
         if start is None:
             return {}
@@ -358,9 +362,9 @@ class Resources:
 
 
 async def _free_at_ms(holder: CallRef, claims: TypedLedger[Claim], head: LedgerHead) -> float:
-    """The time at which a call without an undo leaves the resource if it is escalated. Infinite for any other call.
+    """Return when the claim expires if its holder is escalated: infinity, unless the tool has no undo.
 
-    Only the call's first claim says so. Those of its inner calls and of its compensation may have followed.
+    Only the holder's original claim stores this, so skip later claims by its nested calls and compensation.
     """
     async for numbered in claims.newest_first(head):
         claim = numbered.entry
@@ -370,7 +374,7 @@ async def _free_at_ms(holder: CallRef, claims: TypedLedger[Claim], head: LedgerH
 
 
 class ResourceWait:
-    """The wait of one call for its resources. Call `leave` when the call has claimed them or has ended."""
+    """One call's wait for its resources. Call `leave_queues` once it has claimed them or ended."""
 
     def __init__(
         self,
@@ -387,14 +391,14 @@ class ResourceWait:
         self._names = sorted(names)
         around = [] if outer is None else outer.chain
         self._own = {run.call_id for run in around}
-        # A call outside may wait for the outer call. So inner calls must not queue behind it.
+        # Nested calls get a separate queue. Queuing behind a call that waits for their parent would deadlock.
         self._group = next((run.call_id for run in around if run.resources), "")
         self._joined: dict[tuple[str, str], asyncio.Event] = {}
 
     async def join(self, place: tuple[str, str], until_s: float | None) -> bool:
-        """Wait until the call is first in a queue of this process. Raises BusyError at `until_s`.
+        """Wait to reach the front of a local queue. Raise BusyError at the deadline.
 
-        If `until_s` is None, this only returns whether it is first. It stays in the queue, so no call overtakes it.
+        Without a deadline, return whether the call is at the front. It keeps its position either way.
         """
         if place not in self._joined:
             self._joined[place] = self._resources.join_queue(place)
@@ -408,9 +412,9 @@ class ResourceWait:
         return is_first.is_set()
 
     async def take(self, call_id: str, until_s: float | None) -> list[Free] | None:
-        """Wait until each resource of the call is free, and return them. Raises BusyError at `until_s`.
+        """Wait until all the resources are free, and return them. Raise BusyError at the deadline.
 
-        If `until_s` is None, this does not wait, and returns None if a resource is held.
+        Without a deadline, return None instead of waiting.
         """
         for name in self._names:
             if not await self.join((name, self._group), until_s):
@@ -424,7 +428,7 @@ class ResourceWait:
         return free
 
     async def _free(self, name: str, call_id: str, until_s: float | None) -> Free | None:
-        """Wait for one resource. The call takes a ticket only if the resource is held, or has been contended."""
+        """Wait for one resource, joining the cross-process queue only if it is held or was recently contended."""
         until_free = partial(self._resources.free, name, self._own, until_s)
         if self._group or name in self._tickets:
             return await until_free()
@@ -440,7 +444,6 @@ class ResourceWait:
         return await until_free()
 
     def leave(self) -> None:
-        """Let the next call go on."""
         while self._tickets:
             _, ticket = self._tickets.popitem()
             self._spawn(ticket.leave())

@@ -1,6 +1,10 @@
-"""One run of a tool in this process: its state, all transitions of that state, and its deadline.
+"""The in-process state machine and deadline of one tool run.
 
-The log says how a call ends. The state here says what the tool has done, which only this process can know.
+The log decides a call's outcome. `Run` tracks what only this process knows: whether the tool started, returned or
+raised. For example, a call can be aborted in the log while its tool is still RUNNING here.
+
+A *lookup* is the user's function that recovers a lost result from the backend. A *finishing* call (`in_doubt="finish"`)
+is completed by lookup or retry instead of being undone at its deadline.
 """
 
 import asyncio
@@ -15,12 +19,10 @@ from epochfence.clients.function_runner import ToolRun
 from epochfence.system.bulkhead import Slot
 
 HEARTBEATS_APART_MS = 2_000
-"""The log gets at most one heartbeat of a call in this time."""
+"""The minimum interval between a tool's heartbeats in the log."""
 
 
 class Phase(Enum):
-    """The state of a run."""
-
     ENTERING = "the call is open, and its entries and claims are being made"
     RUNNING = "the tool runs"
     LOOKING = "the tool has raised, and its lookup is asked for the answer"
@@ -31,8 +33,6 @@ class Phase(Enum):
 
 
 class RunEvent(Enum):
-    """An event in the life of a run."""
-
     ENTERED = "the entries and claims are in the log"
     GIVEN_UP = "the deadline has passed, the caller has cancelled, or the log has fenced the call"
     REFUSED = "an entry or a claim was refused, or the tool has raised NoEffect"
@@ -54,11 +54,11 @@ TRANSITIONS = {
     (Phase.LOOKING, RunEvent.RAISED): Phase.IN_DOUBT,
     (Phase.LOOKING, RunEvent.GIVEN_UP): Phase.IN_DOUBT,
 }
-"""Any other event leaves the state as it is. A running tool is not stopped, because its undo needs its answer."""
+"""Other events leave the phase unchanged. An abort does not stop a running tool: the undo needs its result."""
 
 
 class Lineage(NamedTuple):
-    """The run that owns a call's inner calls. A run that asks a question leaves them to the next run."""
+    """Identifies the run that owns a call's nested calls. If it stops to ask for input, the next run inherits them."""
 
     call_id: str
     incarnation: int
@@ -68,9 +68,9 @@ class Lineage(NamedTuple):
 
 
 class Run:
-    """A run of a tool. Use it in the event loop of the connection. `heartbeat` may be called anywhere.
+    """One run of a tool. Use it only on the connection's event loop, except for the thread-safe `heartbeat`.
 
-    `record_heartbeat` tells the other replicas of a heartbeat.
+    `record_heartbeat` publishes a heartbeat to the other replicas.
     """
 
     def __init__(
@@ -82,32 +82,31 @@ class Run:
         self.phase = Phase.ENTERING
         self.is_given_up = False
         self.has_ended = False
-        """Set for a transaction whose block is over. It takes no new inner calls."""
+        """Set when a transaction's block has exited."""
         self.has_lost_caller = False
         """Set for a finishing call whose caller is cancelled."""
         self.is_later_run = False
-        """Whether an earlier run of the call had inner calls of its own, which were undone."""
+        """Whether this run starts afresh after an earlier run, whose nested calls were undone."""
         self.shares_uuid: bool | None = None
-        """For a keyed call, once it is known: whether an expired call with its UUID may have an effect."""
+        """For a keyed call: whether an expired call with the same UUID may have an effect. None until checked."""
         self.unlogged: dict[int, object] = {}
-        """The arguments of this call and of its inner calls that must stay out of the log, by their `id`."""
+        """Argument values of this call and its nested calls that must stay out of the log, keyed by `id()`."""
         self.incarnation = -1
         self.lineage = Lineage(call_id, -1)
         self.resources: frozenset[str] = frozenset()
         self.inner: list[str] = []
-        """The calls that were opened within this run."""
         self.has_inner_requests = False
-        """Set before an inner call opens, so it also covers one that is on its way to the log."""
+        """Set before a nested call opens, so it also covers a ToolCall that is still in transit."""
         self.dead_inner: set[str] = set()
-        """The inner calls that have failed for good, so that a further try gets the same failure."""
+        """Nested calls that failed permanently: retrying this tool would get the same failure."""
         self.task: asyncio.Task[Any] | None = None
-        """Runs the tool. It is done when the tool's answer is in the log."""
+        """Runs the tool, and completes once the result is in the log."""
         self.slot: Slot | None = None
-        """The slot of the newest attempt, if the tool needs a thread."""
+        """The latest attempt's thread slot, if the tool needs one."""
         self.is_closed = False
-        """Set for a finishing call whose caller has seen its end."""
+        """Set once the caller of a finishing call has seen its final outcome."""
         self.cancelling: asyncio.Task[Any] | None = None
-        """Writes the caller's cancellation. The tool's answer waits for it, because the first in the log counts."""
+        """Writes the caller's cancellation. The result is sent after it, because the first event in the log wins."""
         self.deadline_s = self._latest_s = self._recorded_s = 0.0
         self.paused_s = 0.0
         """The time by which `pause` has moved the deadline."""
@@ -116,79 +115,72 @@ class Run:
         self._record_heartbeat = record_heartbeat
 
     def apply(self, event: RunEvent) -> Phase:
-        """Take an event: change the phase by TRANSITIONS, and return the new phase."""
+        """Apply the event and return the new phase."""
         self.is_given_up |= event is RunEvent.GIVEN_UP
         self.phase = TRANSITIONS.get((self.phase, event), self.phase)
         return self.phase
 
     @property
     def is_at_work(self) -> bool:
-        """Whether the tool's answer is still to come."""
+        """Whether the tool's result is still pending."""
         return self.task is None or not self.task.done()
 
     @property
     def is_late(self) -> bool:
-        """Whether the call is given up, or its deadline has passed."""
         return self.is_given_up or self._loop.time() >= self.deadline_s
 
     @property
     def is_unwanted(self) -> bool:
-        """Whether no function may start for this run any more. A finishing call goes on after its deadline."""
+        """Whether it is too late to start the tool or its lookup. A finishing call continues past its deadline."""
         return self.is_closed or (self.is_given_up if self.tool.finishes else self.is_late)
 
     async def require_wanted(self) -> None:
-        """The last check of a lookup. Raises NoAnswer."""
+        """Raise NoAnswer to stop a lookup that is no longer needed, just before it starts."""
         if self.is_unwanted:
             raise NoAnswer
 
     def occupy(self, slot: Slot | None) -> None:
-        """Take the slot for the next attempt."""
         self.slot = slot
         if slot is not None:
             slot.is_overdue = lambda: self.is_late
 
     def free_slot(self) -> None:
-        """The attempt needs its thread no more."""
         if self.slot is not None:
             self.slot.release()
 
     @property
     def is_over(self) -> bool:
-        """Whether this run, or a run around it, takes no new inner calls."""
         return any(run.is_given_up or run.has_ended for run in self.chain)
 
     @property
     def chain(self) -> "list[Run]":
-        """This run and the runs around it."""
+        """This run and its ancestors, innermost first."""
         return [self] if self.outer is None else [self, *self.outer.chain]
 
     def opened(self, incarnation: int, lineage: Lineage | None) -> None:
-        """Note that the log has opened the call, and start its timeout.
-
-        `lineage`: the earlier owner of its inner calls.
-        """
+        """Record that the call has opened, and start its timeout. `lineage` is set if it inherits nested calls."""
         self.incarnation = incarnation
         self.lineage = lineage or Lineage(self.call_id, incarnation)
         self._recorded_s = self._loop.time()
         self.restart(self.tool.longest_ms / 1000)
 
     def restart(self, longest_s: float) -> None:
-        """Start the timeout now. Heartbeats move the deadline up to `longest_s` from now."""
+        """Restart the timeout. Heartbeats can extend the deadline to `max_timeout_s` from now."""
         now_s = self._loop.time()
         self.deadline_s = now_s + self.tool.timeout_ms / 1000
         self._latest_s = now_s + longest_s
 
     def latest_deadline_s(self, within_s: float) -> float:
-        """The latest deadline that heartbeats can reach within this time from now."""
+        """Return the latest deadline that heartbeats in the next `within_s` seconds could set."""
         return min(self._loop.time() + within_s + self.tool.timeout_ms / 1000, self._latest_s)
 
     def postpone(self, seconds: float) -> None:
-        """Move the deadline and its limit by this time. The tool's `max_timeout_ms` must include it."""
+        """Shift both the deadline and its upper limit. The tool's `max_timeout_ms` must allow for the extension."""
         self.deadline_s += seconds
         self._latest_s += seconds
 
     def pause(self) -> None:
-        """Stop the deadline's clock for the next HEARTBEATS_APART_MS, and tell the other replicas."""
+        """Suspend the timeout for the next heartbeat interval, and notify the other replicas."""
         if self.is_given_up or (self.is_late and not self.tool.finishes):
             return
         now_s = self._loop.time()
@@ -200,7 +192,7 @@ class Run:
         self._record_heartbeat(self)
 
     def heartbeat(self) -> None:
-        """Start the timeout anew, up to the tool's `max_timeout_ms`. After the deadline it does nothing."""
+        """Restart the timeout, up to the tool's `max_timeout_ms`. Has no effect after the deadline."""
         if self.tool.longest_ms == self.tool.timeout_ms or self.is_late:
             return
         now_s = self._loop.time()
@@ -212,23 +204,23 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class RunningCall(ToolRun):
-    """The present call, for the function of its tool. `deadline_s` is the first deadline."""
+    """The current call, as passed to the tool's function. `deadline_s` is the initial deadline."""
 
     run: Run
 
     @classmethod
     def of(cls, given: ToolRun, run: Run) -> "RunningCall":
-        """The call that a planner has started, with the deadline of its run."""
+        """Combine the planner's `ToolRun` with the local run and its deadline."""
         named = given.call_id, given.tool, given.arguments
         return cls(*named, given.token, given.idempotency_key, given.execution_id, run.deadline_s, given.attempt, run)
 
     def heartbeat(self) -> None:
-        """Say that the tool is still at work. This starts its timeout anew, up to its `max_timeout`."""
+        """Signal that the tool is still working. This restarts its timeout, up to `max_timeout`."""
         self.run.heartbeat()
 
 
 def effect_of(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
-    """The possible effect of a call that is not being undone, for its `lookup`."""
+    """Build the `Effect` to pass to `lookup` for a call that is not being undone."""
     key = call.idempotency_key
     arguments = call.arguments or b""
     run = CompensationRun(call.call_id, call.tool, arguments, None, call.token, key, key, "", call.deadline_s, 1)

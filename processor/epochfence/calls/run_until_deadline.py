@@ -1,7 +1,12 @@
-"""Runs the tool of a call that is undone when it is in doubt. The tool gets one try, and the time until its deadline.
+"""Run a tool with `in_doubt="undo"`: it gets one attempt, and is aborted if there is no result by the deadline.
 
-If the tool raises, or its process may have died, its `lookup` is asked for the answer until that deadline. If the
-tool is `idempotent`, a repetition replaces a try whose process has died: see `finishing.lease`.
+Two things can still save the call before the deadline:
+
+- If the tool raises, or its process may have died, the tool's `lookup` searches the backend for the result.
+- If the tool is `idempotent`, a repeated request takes over once the attempt's lease expires (see `finishing.lease`).
+
+`lifecycle.Call` calls `start_first_attempt` and `wait` if its request may start the tool, and `join` otherwise.
+`Permit` is the state of an open call. A *refusal* (NoEffect) is a failure that is known to have had no effect.
 """
 
 import asyncio
@@ -35,13 +40,13 @@ from epochfence.protocol.events import ToolCall
 
 
 class OtherTryInDoubtError(EpochfenceError):
-    """A try has had no effect, but another try of the call may have one. So the call is undone."""
+    """This attempt had no effect, but another attempt of the call may have, so the call is undone."""
 
 
 class SingleAttempt:
-    """One request's part in the open call `permit`: it runs the tool, or waits for the request that does.
+    """Runs an open call's tool for one request, or waits for the request that does.
 
-    `opening` is the call's ToolCall. `run` has the state of this request's try, and `history` gets each new decision.
+    `run` holds the state of the local attempt, and `history` receives the call's decisions.
     """
 
     def __init__(
@@ -64,9 +69,9 @@ class SingleAttempt:
         self._permit = permit
         self._has_try = False
         self._other_deadline_s = 0.0
-        """The deadline of a try that another process has begun after the first."""
+        """The deadline of a takeover attempt in another process."""
         self._ledger: TriesLedger | None = None
-        """Set if the call can have more than one try."""
+        """The shared record of attempts. Set only if a takeover is possible."""
         if run.tool.idempotent and CLAIMS not in opening.labels:
             length_ms = lease_ms(run.tool.timeout_ms, finishes=False)
             first = Tries(runs_until_ms=services.opened_ms(run.call_id) + length_ms)
@@ -74,18 +79,19 @@ class SingleAttempt:
         self._call_run = services.call_run(history)
 
     def begin_first_try(self, free: list[Free], *, is_delayed: bool) -> None:
-        """Start the tool, for the request that has the right to. `is_delayed`: the try needs an entry for its lease."""
+        """Start the tool. With `is_delayed`, record the lease, since replicas cannot infer it from the open time."""
         self.run.occupy(self._prerequisites.waiting.hand_over_slot())
         self._begin_try(1, free, is_delayed=is_delayed)
 
     async def wait(self, state: Standing) -> Outcome:
-        """Wait until the call commits or is given up. After a giving up, equal calls must wait for its undo."""
+        """Wait until the call commits or is aborted. After an abort, make duplicate calls wait for its undo."""
         unfinished = self._services.unfinished
         try:
             if isinstance(state, Permit):
                 state = known(await self._call_run.to_the_end(self._permit, self._deadline_s))
         finally:
-            del self._call_run  # it refers to this object, and a cycle is costly to free
+            # Break the reference cycle, which is costly to garbage-collect.
+            del self._call_run
             if self._has_try and isinstance(state, Committed | Failed):
                 unfinished.runs.pop(self.run.call_id, None)
             elif self._has_try:
@@ -95,7 +101,7 @@ class SingleAttempt:
         return state
 
     async def join(self) -> Outcome:
-        """Wait for a call that another request has started. Its process may have died, so this one stands in for it."""
+        """Wait for a call started by another request, and try to complete it in case that process has died."""
         self._prerequisites.waiting.free_slot()
         call_id = self.run.call_id
         asked = question(call_id, self._calls.source, self._calls.connection.now_ms())
@@ -118,7 +124,6 @@ class SingleAttempt:
 
     @property
     def has_run_tool(self) -> bool:
-        """Whether the tool has started for this request."""
         return self.run.phase not in (Phase.ENTERING, Phase.NOT_STARTED)
 
     def _deadline_s(self) -> float:
@@ -128,7 +133,7 @@ class SingleAttempt:
         return max(self._permit.deadline_s + running.paused_s, self._other_deadline_s)
 
     async def _take_over(self, ledger: TriesLedger) -> None:
-        """Begin the next try when the lease of the newest one has expired. It runs until it is cancelled."""
+        """Start another attempt once the current attempt's lease expires, if the call allows one."""
         unfinished = self._services.unfinished
         while True:
             reading = await retry(ledger.read)
@@ -161,11 +166,12 @@ class SingleAttempt:
         self._begin_try(taken.tries.begun, [], is_delayed=False)
         unfinished.follow(self.run.call_id)
         try:
+            # Keep the call marked as locally handled until `join` cancels this task.
             await asyncio.Future()
         finally:
             unfinished.leave(self.run.call_id)
 
-    # ---- the try -----------------------------------------------------------------------------------------------------
+    # ---- running an attempt ------------------------------------------------------------------------------------------
 
     def _begin_try(self, number: int, free: list[Free], *, is_delayed: bool) -> None:
         self._has_try = True
@@ -173,10 +179,10 @@ class SingleAttempt:
         self._call_run.start(self._opening, partial(self._run_try, free, is_delayed), self._permit, number)
 
     async def _run_try(self, free: list[Free], is_delayed: bool, given: ToolRun) -> bytes:
-        """The function that the planner runs. Returns the answer for the log, and raises NoEffect if no try has one.
+        """Run one attempt for the planner. Return the result to log, or raise NoEffect if no attempt had an effect.
 
-        If the caller has cancelled the call, this ends only after the log has the cancellation, so that the answer
-        comes too late.
+        If the caller has cancelled, wait for the cancellation to be logged first, so that the result is rejected as
+        late.
         """
         run = self.run
         unfinished = self._services.unfinished
@@ -199,7 +205,7 @@ class SingleAttempt:
                 await asyncio.shield(run.cancelling)
 
     async def _execute(self, call: RunningCall, free: list[Free]) -> bytes:
-        """Store the prerequisites, run the tool, and note how it has ended. A refusal rolls back the inner calls."""
+        """Write the prerequisites, run the tool and update the run's phase. A refusal rolls back nested calls."""
         try:
             before = await self._prerequisites.enter(self.run, free)
             answer = await _answer_of_tool_or_lookup(self._request, call, before)
@@ -218,7 +224,7 @@ class SingleAttempt:
 
 
 async def _end_after_first_try(ledger: TriesLedger | None) -> bool:
-    """Let no further try begin, because the first was refused. Returns False if one has begun."""
+    """Record that the first attempt was refused. Return False if another attempt has already started."""
     if ledger is None:
         return True
     tries = await retry(partial(ledger.change, partial(rules.refuse, number=1)))
@@ -226,7 +232,7 @@ async def _end_after_first_try(ledger: TriesLedger | None) -> bool:
 
 
 async def _answer_of_tool_or_lookup(request: Request, call: RunningCall, before: bytes | None) -> bytes:
-    """The tool's answer. After an error, `lookup` may still find it before the deadline."""
+    """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
     run = call.run
     follows_doubt = call.attempt > 1
     try:
@@ -249,10 +255,7 @@ async def _answer_of_tool_or_lookup(request: Request, call: RunningCall, before:
 
 
 async def _answer_by_lookup(services: Services, request: Request, permit: Permit, ledger: TriesLedger | None) -> None:
-    """Answer another process's open call with what `lookup` finds before its deadline.
-
-    An error of the log is ignored.
-    """
+    """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors."""
     calls = services.calls
     with suppress(EpochfenceError):
         opening = await calls.tool_call(permit.call_id, permit.incarnation)

@@ -1,4 +1,9 @@
-"""The fenced calls of one process: `Calls` puts the parts of the core together, for the agents and the proxy."""
+"""`Calls`, the per-process runtime that runs fenced calls, undoes aborted ones and rolls back conversations.
+
+It wires this package together for `Fence` and the MCP proxy. In its public names, `Ended` is the result of a call,
+`TakenBack` is a rollback report, "take back" means roll back and "give up" means abort. A *finishing* call
+(`in_doubt="finish"`) is completed by lookup or retry instead of being undone after a timeout.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -58,16 +63,16 @@ WAIT_TIMEOUT_MS = 120_000
 _CANCEL_AGAIN_S = 1.0
 _RETENTION_S = 3.0
 _TOOLS_SHARE = 0.8
-"""The part of a close with a time limit that is for running tools. The rest is for undoing the cancelled ones."""
+"""The share of the close timeout given to running tools. The rest is for undoing the cancelled ones."""
 _WEEK_MS = 7 * 24 * 3600 * 1000
 
 
 async def _nothing_of_its_own(effect: Effect) -> None:
-    """The undo of a transaction or a rollback. It does nothing, because their effects belong to other calls."""
+    """Do nothing: a transaction or rollback has effects only through other calls."""
 
 
 async def _run_in_span(call: Call) -> Ended:
-    """Run a call within a span of OpenTelemetry, which gets its call_id and its outcome."""
+    """Run the call in an OpenTelemetry span tagged with its call_id and outcome."""
     with tracing.span("call", call.request.tool.name):
         ended = await call.run()
         state = state_of(ended.outcome)
@@ -76,7 +81,7 @@ async def _run_in_span(call: Call) -> Ended:
 
 
 async def _result_of(task: "asyncio.Task[Ended]") -> Ended:
-    """Await a task that goes on if the waiting task is cancelled. `asyncio.shield` does that with twice the work."""
+    """Await a task without propagating cancellation to it. Like `asyncio.shield`, at half the cost."""
     if not task.done():
         ended = task.get_loop().create_future()
         task.add_done_callback(partial(_wake, ended))
@@ -85,25 +90,23 @@ async def _result_of(task: "asyncio.Task[Ended]") -> Ended:
 
 
 def _wake(waiter: "asyncio.Future[None]", _: object) -> None:
-    """End the wait on a future, unless its task was cancelled. The second argument is the task that has ended."""
     if not waiter.cancelled():
         waiter.set_result(None)
 
 
 class Started(NamedTuple):
-    """A request that has begun."""
+    """A handle to a running request, returned by `Calls.start`."""
 
     call: Call
     task: "asyncio.Task[Ended]"
 
 
 class Calls:
-    """Runs fenced calls, and undoes those that are given up. Use it in the event loop of its connection.
+    """Runs fenced calls and undoes aborted ones. Use it only on the connection's event loop.
 
-    Its methods raise ClusterError if the log does not answer.
+    Its methods raise ClusterError if the log does not respond.
 
     Example:
-
         import asyncio
         from epochfence.calls import Calls, Identity, Request, Tool
         from epochfence.clients import connect
@@ -119,10 +122,10 @@ class Calls:
 
         async def main():
             tool = Tool("reserve", release, timeout_ms=5_000)
-            async with connect() as connection, Calls.open(connection, [tool]) as calls:
-                ended = await calls.run(Request(tool, b"seat 12", reserve, Identity("order/42")))
-                assert ended.outcome.payload == b"reserved"
-                await calls.undo("order/42")
+            async with connect() as connection, Calls.open(connection, [tool]) as runtime:
+                result = await runtime.run(Request(tool, b"seat 12", reserve, Identity("order/42")))
+                assert result.outcome.payload == b"reserved"
+                await runtime.undo("order/42")
             assert not seats
 
         asyncio.run(main())
@@ -160,11 +163,11 @@ class Calls:
         wait_timeout_ms: int = WAIT_TIMEOUT_MS,
         on_attention: AttentionFunction | None = None,
     ) -> "AsyncIterator[Calls]":
-        """Begin to look after the calls of these tools. At the end it waits for running tools and for undos.
+        """Start a runtime for these tools. On exit, wait for running tools and undos.
 
-        - `name`: the source of the events, and the runner of the calls. It is the same for all replicas.
-        - `agent`: the beginning of the names of all tools, such as `shop/`. It separates agents that share a log.
-        - `wait_timeout_ms`: the longest time that a call waits for earlier calls.
+        - `name`: the source and runner name in events. All replicas use the same one.
+        - `agent`: the prefix of all tool names, such as `shop/`. It separates agents that share a log.
+        - `wait_timeout_ms`: the maximum time that a call waits for earlier calls.
         """
         await check_rights(connection, "agent")
         calls = CallLog(connection, name, answer_timeout_ms)
@@ -191,9 +194,9 @@ class Calls:
             await end_tasks(opened._rollbacks.tasks)
 
     async def _end(self) -> None:
-        """Cancel the requests that still wait for their start, and wait for the running tools.
+        """Cancel queued requests and wait for running tools.
 
-        This comes before the compensator ends, because a late answer that is sent here must still be undone.
+        This must finish before the compensator stops, because a late result sent now still needs its undo.
         """
         self._is_ending = True
         for call, task in self._requests.items():
@@ -202,17 +205,17 @@ class Calls:
         await self._services.running.close(self._tools_grace_ms)
 
     def plan_close(self, within_ms: int) -> None:
-        """Fit the waits of the coming close into this time."""
+        """Shorten the waits of the upcoming shutdown to fit in `within_ms`."""
         self._tools_grace_ms = round(within_ms * _TOOLS_SHARE)
         self.recovery.plan_close(within_ms)
 
     @property
     def tasks(self) -> "list[asyncio.Task[Any]]":
-        """The tasks that the close waits for."""
+        """The tasks that shutdown waits for."""
         return [*self._services.running.tasks, *self._rollbacks.tasks, *self.recovery.compensator.tasks]
 
     def running(self) -> list[tuple[str, str | None]]:
-        """The tool of each call that waits or runs in this process, and its id once it is open. Any thread may ask."""
+        """Return (tool name, call_id if open) for each call waiting or running in this process. Thread-safe."""
         requests = [(call.request.tool.name, call.call_id) for call in self._requests.copy()]
         runs = self.unfinished.runs.copy().values()
         at_work = {(run.tool.name, run.call_id) for run in runs if run.task is not None and run.is_at_work}
@@ -222,12 +225,12 @@ class Calls:
         return tool.removeprefix(self._services.agent) not in self._own_tools
 
     def register(self, tool: Tool) -> None:
-        """Add a tool, or replace the one with its name. Calls of it that wait for an undo get it now."""
+        """Add or replace a tool, and start any undos that were waiting for it."""
         self._tools[tool.name] = tool
         self.recovery.compensator.register(tool.name, self._compensations.undo)
 
     async def until_log_is_read(self) -> None:
-        """Wait until `unfinished` has the calls of earlier processes."""
+        """Wait until `unfinished` includes the calls left by earlier processes."""
         await self.recovery.has_read_the_log.wait()
 
     @property
@@ -235,18 +238,18 @@ class Calls:
         """Whether no call of this process is open or being undone."""
         return not self._requests and not self.unfinished.runs and not self._rollbacks.tasks
 
-    # ---- a call -----------------------------------------------------------------------------------------------------
+    # ---- running and cancelling calls --------------------------------------------------------------------------------
 
     async def run(self, request: Request) -> Ended:
-        """Run a call, or fetch the end of an earlier request for it.
+        """Run a call, or return the result of an earlier request for the same call.
 
-        Raises BusyError, OuterCallEndedError, and the error of the request's `before`.
-        If this is cancelled, an open call goes on, unless the request has `undo_if_cancelled`.
+        Raises BusyError, OuterCallEndedError, or whatever `request.before` raises. On cancellation, an open call keeps
+        running unless `request.undo_if_cancelled` is set.
         """
         return await self.wait(self.start(request))
 
     def start(self, request: Request) -> Started:
-        """Begin a request, and do not wait for it. `wait` gives its end."""
+        """Start a request in the background. Use `wait` to get its result."""
         if self._is_ending and request.outer is None:
             raise ConnectionClosedError
         if request.labels:
@@ -261,20 +264,21 @@ class Calls:
         return Started(call, self._requests[call])
 
     async def wait(self, started: Started) -> Ended:
-        """Wait for a request that `start` has begun. A cancellation acts as in `run`."""
+        """Return the result of a started request. Cancellation behaves as in `run`."""
         try:
             return await _result_of(started.task)
         except asyncio.CancelledError:
             caller = asyncio.current_task()
             if started.task.cancelled() and caller is not None and not caller.cancelling():
+                # Shutdown cancelled the request; the caller itself was not cancelled.
                 raise ConnectionClosedError from None
             self._leave(started)
             raise
 
     async def take_back(self, request: Started | Ended) -> Ended | None:
-        """End a request whose caller cannot get its answer. A success of this request is undone, if it has an undo.
+        """Abort a request whose result cannot be delivered. If it succeeded, roll it back if the tool has an undo.
 
-        Returns the state after the undo has become durable, or None if the request has opened no call.
+        Return the state once the undo is durably requested, or None if no call was opened.
         """
         if isinstance(request, Started):
             request.call.request.undo_if_cancelled = True
@@ -291,13 +295,13 @@ class Calls:
         return Ended(outcome, run)
 
     def take_back_later(self, request: Started | Ended) -> None:
-        """Begin `take_back`, and do not wait for it. The fence waits for it when it closes."""
+        """Run `take_back` in the background. Shutdown waits for it."""
         self._services.spawn(self.take_back(request))
 
     async def stop_waiting(self, request: Started | Ended) -> Ended | None:
-        """End the wait for a finishing call now. The call goes on, and its conversation is told its end.
+        """Stop waiting for a finishing call. It continues, and its outcome is reported to the conversation later.
 
-        Returns the state of the call, or None if the request has opened no call.
+        Return its current state, or None if no call was opened.
         """
         if isinstance(request, Ended):
             return request
@@ -307,14 +311,14 @@ class Calls:
         return None if request.task.cancelled() else request.task.result()
 
     def _leave(self, started: Started) -> None:
-        """Note that the caller of a request waits no longer.
+        """Handle a caller that has stopped waiting.
 
-        A request that has opened nothing is cancelled. An open call goes on, unless it has `undo_if_cancelled`.
+        A queued request is cancelled. An open call continues unless `undo_if_cancelled` is set.
         """
         call, task = started
         if not task.done():
             call.is_cancelled = True
-            # Several requests may wait for one call. The last one that is cancelled ends it.
+            # Several requests may share one call. Only cancelling the last of them aborts it.
             others = (other for other in self._requests if not other.is_cancelled)
             call.is_to_be_given_up = call.request.undo_if_cancelled and not any(map(call.is_for_call_of, others))
             if call.is_waiting:
@@ -322,7 +326,7 @@ class Calls:
             self._end_if_cancelled(call)
 
     async def _run(self, call: Call) -> Ended:
-        """Take one request to its end, after checking that the log has the permissions and the rules that it needs."""
+        """Check write permission and ledger support, run the request, and record its metrics."""
         ended = None
         stopwatch = None
         if RECORDERS and self._is_users(call.request.tool.name):
@@ -331,6 +335,7 @@ class Calls:
         try:
             await require_right_to_write(self.log.connection, Result)
             if call.request.tool.finishes and not self._has_seen_ledgers:
+                # Query a dummy ledger to fail early if the processor does not support ledgers.
                 await self.log.ledger(tries(CallRef("", 0))).require_head('in_doubt="finish"')
                 self._has_seen_ledgers = True
             if tracing.is_tracing():
@@ -347,14 +352,13 @@ class Calls:
                 stopwatch.record(self.log.source, tool, call, None if ended is None else ended.outcome)
 
     async def say_how_long_keys_last(self) -> None:
-        """Warn if the log forgets keys within a week. If it cannot tell yet, the first call with a key warns."""
+        """Warn if keys expire in under a week. If the retention is not known yet, the first keyed call warns."""
         if isinstance(connection := self.log.connection, KnowsRetention):
             with suppress(EpochfenceError, TimeoutError):
                 async with timeout(_RETENTION_S):
                     self._warn_if_keys_are_forgotten(await connection.retention_ms())
 
     def _warn_if_keys_are_forgotten(self, retention_ms: int | None) -> None:
-        """Warn once if the processor forgets closed calls, and so their keys, in less than a week."""
         if not self._has_warned_of_keys and retention_ms is not None and retention_ms < _WEEK_MS:
             self._has_warned_of_keys = True
             log.warning(
@@ -364,14 +368,14 @@ class Calls:
             )
 
     def _end_if_cancelled(self, call: Call) -> None:
-        """If the caller of an open call has left, give the call up, or let a finishing call go on without it."""
+        """If the caller has cancelled, abort its open call, or let a finishing call continue without it."""
         if call.is_to_be_given_up and call.call_id is not None:
             self.give_up(call.call_id)
         elif call.is_cancelled:
             call.leave_finishing_call()
 
     def give_up(self, call_id: str) -> None:
-        """Cancel an open call. If its tool runs in this process, the tool's answer waits for the cancellation."""
+        """Abort an open call. If its tool runs in this process, the result is withheld until the abort is logged."""
         run = self.unfinished.runs.get(call_id)
         if run is None or run.cancelling is None:
             cancelling = self._services.spawn(self._cancel(call_id))
@@ -380,11 +384,12 @@ class Calls:
                 run.apply(RunEvent.GIVEN_UP)
 
     async def _cancel(self, call_id: str) -> None:
-        """Give a call up. While the log does not answer, retry, unless the fence is closing."""
+        """Write the abort to the log, retrying through outages unless the runtime is closing."""
         while True:
             try:
                 state = known(await self.log.planner.cancel(call_id))
-                if isinstance(state, Compensating | Escalated):  # a finishing call may have been fenced before
+                # A finishing call that already timed out would still keep a late result, so abort that too.
+                if isinstance(state, Compensating | Escalated):
                     state = await give_up(self.log, state, await self.log.tool_call(call_id, state.incarnation))
             except ClusterError:
                 if self._is_ending:
@@ -395,16 +400,16 @@ class Calls:
         if isinstance(state, Committed):
             log.warning("a call was cancelled after its tool had answered, so its effect stands", call_id=call_id)
 
-    # ---- conversations ----------------------------------------------------------------------------------------------
+    # ---- transactions, rollbacks and conversations -------------------------------------------------------------------
 
     def transaction(self, name: str, timeout_ms: int) -> Transaction:
-        """A transaction that has not begun."""
+        """Create a transaction. Call its `begin` method to open it."""
         return Transaction(self._services, self.run, self._own_tools[TRANSACTION], name, timeout_ms)
 
     async def undo(self, call_id: str, *, wait: bool = True, asking: Iterable[str] = ()) -> TakenBack:
-        """Undo a call in any state, once. Without `wait`, this returns when the undo is durable.
+        """Undo a call in any state, idempotently. With `wait=False`, return once the undo is durably requested.
 
-        `asking`: the calls whose tools ask for this undo. A tool that undoes its own inner call keeps its answer.
+        `asking` lists the calls whose tools request this undo. A tool that undoes its own nested call keeps its result.
         """
         must_be(str, call_id=call_id)
         return await self._services.rollback.undo(call_id, wait=wait, asking=set(asking))
@@ -412,9 +417,9 @@ class Calls:
     async def rollback(
         self, conversation: str, *, after: str | None = None, bookmark: str | None = None, asking: Iterable[str] = ()
     ) -> TakenBack:
-        """Undo the calls of a conversation, newest first: all, those after a call, or those after a bookmark.
+        """Undo a conversation's calls, newest first: all of them, or those after a call or a bookmark.
 
-        `asking`: the call_ids of the tools that wait for this rollback. They are left out.
+        `asking` lists the calls whose tools are waiting for this rollback. They are not rolled back.
         """
         must_be(str, conversation=conversation)
         entries_seen = 0
@@ -424,11 +429,11 @@ class Calls:
         return await self._rollbacks.run(await self._rollbacks.choose(conversation, after, entries_seen, asking))
 
     async def rollback_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> TakenBack:
-        """`rollback` for the calls after a chat turn."""
+        """Roll back the calls made after a chat turn. See `rollback`."""
         return await self._rollbacks.run_after_turn(conversation, turn, asking)
 
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
-        """The calls that this agent has made in a conversation, oldest first."""
+        """Return this agent's calls in a conversation, oldest first."""
         must_be(str, conversation=conversation)
         return await conversations.calls_of(self.log, self._services.agent, conversation)
 
@@ -441,10 +446,11 @@ class Calls:
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
     ) -> conversations.Unseen:
-        """The news of a conversation after a bookmark: lost calls, ends of calls, and calls that were rolled back.
+        """Return the updates since `bookmark`: calls missing from the history, new outcomes and rollbacks.
 
-        `is_lost` gets the entry of each request, and says whether the history lacks its answer. `within`: the tool or
-        transaction in which the reader runs. Give the calls that the model is told to `record_told`.
+        `is_lost` receives each request's ledger entry and returns whether its result is missing from the message
+        history. `within` is the tool or transaction that encloses the caller. Pass the calls that are then reported to
+        the model to `record_told`.
         """
         services = self._services
         around = [] if within is None else [run.lineage.call_id for run in within.chain]
@@ -453,15 +459,16 @@ class Calls:
         )
 
     async def add_facts(self, seen: conversations.Seen) -> conversations.Seen:
-        """The same call of a conversation, with the facts for its advice if it was given up."""
+        """If the call was aborted, return a copy with the details needed to explain that to the model."""
         tool = self._services.unfinished.tools.get(seen.call.tool)
         if tool is None or not isinstance(seen.state, GivenUp):
             return seen
         return seen._replace(facts=await read_for_call(self._services, tool, seen.state))
 
     async def record_told(self, conversation: str, told: Iterable[conversations.Seen]) -> None:
-        """Record that a model gets these calls from the lists `lost` and `ends` of `unseen`.
+        """Record that these missing calls and new outcomes from `unseen` were reported to the model.
 
-        After an answer, an equal call of a finishing tool is a new call. A call without an end is told again later.
+        Once a finishing call's result is reported, an identical request counts as a new call. A call without a final
+        outcome is reported again later.
         """
         await conversations.record_told(self.log, self._services.agent, conversation, told)

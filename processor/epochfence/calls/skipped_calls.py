@@ -1,12 +1,12 @@
-"""Searches the decisions that a start from a snapshot or a journal has skipped.
+"""Search for duplicate calls in the part of the log that a replica skipped by starting from a snapshot or journal.
 
-A late answer opens a finished call again, and its undo must not remove the effect of an equal call made since. A
-replica that began after the call does not know these. It reads them only when an undo asks, and one search serves all
-the undos of a redrive:
+A late result reopens a finished call and triggers another undo. That undo must not remove the effect of a later call
+with the same *target* (by default, tool and arguments), which a newly started replica has not seen. The search runs on
+demand, and one search serves a whole burst of undos:
 
-1. Read the range once, and watch the target of each call that was given up in it.
-2. Read it again, and note the calls that have opened with these targets. So memory does not grow with the other calls.
-3. The replica's own reading adds the calls that open later, for an hour. Then all of it is dropped.
+1. Scan the range to collect the targets of aborted calls.
+2. Scan it again to record the calls opened with those targets. Two passes keep unrelated calls out of memory.
+3. Update the cache from live decisions for an hour, then discard it.
 """
 
 import asyncio
@@ -29,28 +29,28 @@ _KEEP_MS = 3_600_000
 
 @dataclass(slots=True)
 class _Openings:
-    """The calls with one target."""
+    """The calls opened with one target. The list is complete from `complete_since_ms` on."""
 
     opened_ms: dict[str, int] = field(default_factory=dict)
     complete_since_ms: float = math.inf
 
 
 class SkippedCalls:
-    """Finds the equal calls of a replica's undos. Give `take` each decision that the replica reads."""
+    """The search and its cache. Pass every decision that the replica consumes to `apply`."""
 
     def __init__(self, connection: Connection, tools: Mapping[str, Tool]) -> None:
         self._connection = connection
         self._tools = tools
         self._watched: dict[Target, _Openings] = {}
         self._waiting: list[tuple[Target, int]] = []
-        """The arguments of each `find_equal_calls` that has not returned."""
+        """(target, since_ms) of each `find_duplicates` call in progress."""
         self._search: asyncio.Task[None] | None = None
         self._kept_until_ms = 0
 
     async def find_equal_calls(self, target: Target, since_ms: int) -> list[str]:
-        """The calls with this target that have opened after a time. Raises ClusterError and LogError.
+        """Return the ids of calls with this target opened after `since_ms`. Raises ClusterError or LogError.
 
-        If this is cancelled, the search goes on, so that the undo's next try does not begin it again.
+        The search survives cancellation, so the undo's next attempt does not have to restart it.
         """
         self._waiting.append((target, since_ms))
         try:
@@ -61,7 +61,7 @@ class SkippedCalls:
         return [call_id for call_id, opened_ms in self._watched[target].opened_ms.items() if opened_ms > since_ms]
 
     def take(self, committed: CommittedDecision) -> None:
-        """Step 3."""
+        """Update the cache with a live decision, or discard the cache if it has expired."""
         if not self._watched:
             return
         if self._search is None and not self._waiting and self._connection.now_ms() > self._kept_until_ms:
@@ -88,10 +88,11 @@ class SkippedCalls:
         self._search = None
         self._kept_until_ms = self._connection.now_ms() + _KEEP_MS
         if not search.cancelled():
-            search.exception()  # asyncio would log an error that no undo waits for any more
+            # Retrieve the exception, or asyncio would log it when no waiter is left.
+            search.exception()
 
     async def _search_log(self) -> None:
-        """Steps 1 and 2, for the undos that wait now."""
+        """Run both scans for the pending queries."""
         unknown = [asked for asked in self._waiting if not self._is_known(*asked)]
         if not unknown:
             return
@@ -105,7 +106,7 @@ class SkippedCalls:
             decision = committed.decision
             if decision.verdict is not Verdict.OPEN and (target := self._dispatched_target(decision)):
                 targets.add(target)
-        # From here on `take` notes these targets, and the second reading covers all that `take` has got before.
+        # Register the targets before the second scan, so that no decision falls between the scan and `apply`.
         searched = [self._watched.setdefault(target, _Openings()) for target in targets]
         async for committed in self._read_to_end(start):
             self._note_opening(committed)

@@ -1,4 +1,9 @@
-"""A tool as the core knows it, and what its undo gets. All values are bytes here."""
+"""`Tool`, the runtime's configuration of a fenced tool, and `Effect`, the input to its undo and lookup.
+
+Arguments and results ("answers" in the public names) are bytes at this layer. A call is *in doubt* if it has no result
+but may have an effect. Each timeout starts a new *epoch* of the call, and a call that runs out of epochs is escalated
+to an operator.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -13,16 +18,16 @@ from epochfence.protocol.conventions.remarks import Why
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
 InDoubt = Literal["undo", "finish"]
-"""The way in which the fence ends a call that may have an effect and has no answer."""
+"""How to resolve a call in doubt: undo it, or complete it by lookup or retry."""
 
 SETTLE_MS = 10_000
 _EPOCHS = 8
 _SHORT_SETTLE_MS = 25_000
-"""An undo may stay open for this long before the watchdog, with its default grace, uses up an epoch."""
+"""How long an undo can stay open before the watchdog, at its default grace period, consumes an epoch."""
 
 
 class PersonNeeded(NotCompensated):
-    """Raised by an undo that cannot succeed on a retry. The call is escalated at once, with the reason."""
+    """Raise from an undo that no retry can fix. The call is escalated to an operator immediately, with `reason`."""
 
     remark = Why.REFUSED
 
@@ -32,11 +37,11 @@ class PersonNeeded(NotCompensated):
 
 
 class UndoFailedError(Exception):
-    """Carries an error of a tool's undo or lookup past the retries that are meant for the log."""
+    """Wraps an error from a tool's undo or lookup, so that it is not retried as a log error."""
 
 
 class CannotUndoNow(NoAnswer):
-    """Raised by an undo that has sent nothing, because it lacks credentials. It waits for `Tool.can_undo`."""
+    """Raise from an undo that sent nothing because credentials are missing. It then waits for `Tool.can_undo`."""
 
 
 async def _check_nothing() -> None:
@@ -45,11 +50,13 @@ async def _check_nothing() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """The possible effect of a call, for its undo and its lookup.
+    """The possible effect of a call, as passed to its undo and lookup.
 
-    `answer` is None if the tool has not answered. `before` is the value of `Request.before`. `is_last` is False if the
-    tool may still have an effect, and the undo will therefore run again. A function that has had to wait awaits
-    `check_last` before its request. That raises NoAnswer if the request is not wanted any more.
+    - `answer`: the tool's result, or None if it has not returned one.
+    - `before`: the prior state, as read by `Request.before`.
+    - `is_last`: False if the tool's request may still land, in which case the undo will run again.
+    - `check_last`: await this after any wait, just before contacting the backend. It raises NoAnswer if the undo or
+      lookup is no longer needed.
     """
 
     call_id: str
@@ -65,25 +72,25 @@ class Effect:
 
 @dataclass(frozen=True)
 class Tool:
-    """A tool whose calls are fenced. `name` is its name in the log.
+    """A tool whose calls are fenced. `name` identifies it in the log.
 
-    - `undo`: removes an effect, and returns when it is absent. None: the call is escalated instead.
-    - `settle_ms`: time after the deadline in which a request without an answer can still land.
-    - `max_timeout_ms`: heartbeats move the deadline up to this time after the start.
-    - `lookup`: returns the answer of a call whose own answer was lost, or None. It raises NoEffect for a refusal.
-    - `idempotent`: a repeated call starts the tool again while the call is open, if its lease has expired.
-    - `linger_ms`: the first undo waits this long for a tool that still runs.
-    - `target`: makes the arguments comparable. A call waits for a given-up call with the same target. None from it
-      means that the call waits for no other.
-    - `target_scope`: tools with the same text here share their targets. By default a tool has its own.
-    - `can_undo`: gets an effect and the call_id of its compensation. While it returns False, this process leaves the
-      undo to others, and asks again each second. The wait is no failure, unless it raises NotCompensated.
-    - `in_doubt`: with "finish", a late answer is taken, and a lost one is looked up or asked for again. The caller then
-      waits for up to `max_timeout_ms`, by default twice `timeout_ms + settle_ms`.
-    - `answer_if_too_large`: is stored in place of an answer that the log would refuse. Without it, the call is undone.
-    - `max_attempts`: the most starts of the tool for one call. None: only time limits them.
-    - `settles_after_answer`: the effect may follow a late answer, so the last undo still waits for `settle_ms`.
-    - `trusts_own_status`: the tool declares `is_refusal`, so a status on its author's exception can end the retries.
+    - `undo`: removes an effect, and returns once it is gone. If None, an aborted call is escalated instead.
+    - `settle_ms`: how long after the deadline an unanswered backend request can still take effect.
+    - `max_timeout_ms`: how far from the start heartbeats can extend the deadline.
+    - `lookup`: returns a call's lost result from the backend, or None. Raises NoEffect if the backend refused the call.
+    - `idempotent`: a repeated request may restart the tool of an open call whose lease has expired.
+    - `linger_ms`: how long the first undo waits for a tool that is still running.
+    - `target`: maps arguments to a comparison key. A call waits for aborted calls with the same target, or for none if
+      this returns None.
+    - `target_scope`: tools with the same scope share targets. Defaults to the tool's name.
+    - `can_undo`: takes the effect and the call_id of its compensation. While it returns False, this process leaves the
+      undo to others and polls every second. That counts as a failure only if it raises NotCompensated.
+    - `in_doubt`: with "finish", a late result is kept, and a lost one is looked up or retried. The caller then waits up
+      to `max_timeout_ms`, by default twice `timeout_ms + settle_ms`.
+    - `answer_if_too_large`: stored in place of a result that exceeds the log's limit. Without it, the call is undone.
+    - `max_attempts`: the maximum number of attempts per call. If None, only time limits them.
+    - `settles_after_answer`: the effect may land after a late result, so the final undo still waits for `settle_ms`.
+    - `trusts_own_status`: the tool declares `is_refusal`, so a status code on its own exceptions can stop retries.
     """
 
     name: str
@@ -113,17 +120,17 @@ class Tool:
             raise UsageError(f"{self.name}: its settle must be 0 to 30 days")
 
     def has_attempt_after(self, attempts: int) -> bool:
-        """Whether `max_attempts` allows another start of the tool."""
+        """Return whether `max_attempts` allows another attempt after this many."""
         return self.max_attempts is None or attempts < self.max_attempts
 
     @cached_property
     def finishes(self) -> bool:
-        """Whether a call in doubt is finished, and not undone."""
+        """Whether a call in doubt is completed instead of undone."""
         return self.in_doubt == "finish"
 
     @cached_property
     def longest_ms(self) -> int:
-        """The time from the start to the latest deadline."""
+        """The time from a call's start to its latest possible deadline."""
         if self.max_timeout_ms is not None:
             return self.max_timeout_ms
         if self.finishes:
@@ -132,25 +139,26 @@ class Tool:
 
     @cached_property
     def quiet_ms(self) -> int:
-        """The time from the start after which no request of a call can land."""
-        last_try_ms = self.timeout_ms if self.finishes else 0  # it may begin just before the deadline
+        """The time from a call's start until none of its backend requests can still take effect."""
+        # A retry may start just before the deadline.
+        last_try_ms = self.timeout_ms if self.finishes else 0
         return self.longest_ms + last_try_ms + self.settle_ms
 
     @cached_property
     def timeout_in_log_ms(self) -> int:
-        """The time of an epoch for the watchdog. The clients keep the real deadline.
+        """The per-epoch timeout given to the processor's watchdog. Clients enforce the real deadline.
 
-        An undo stays open until the call has settled. The watchdog must not use up the call's epochs in that time.
+        An undo stays open through the settle time, so this must be long enough that the watchdog does not use up the
+        call's epochs meanwhile.
         """
         if self.settle_ms + self.linger_ms <= _SHORT_SETTLE_MS and not self.finishes:
             return self.longest_ms
         return min(self.quiet_ms + self.linger_ms, MAX_TIMEOUT_MS)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
-        """The timeout of a call without heartbeats, and its longest time with them, both in ms.
+        """Return a logged call's (timeout, maximum timeout with heartbeats), in ms.
 
-        If the call has opened with other options than today's, its timeout in the log is all that is known, and stands
-        for both.
+        If the tool's options have changed since the call opened, the logged timeout is used for both.
         """
         if timeout_in_log_ms != self.timeout_in_log_ms:
             return timeout_in_log_ms, timeout_in_log_ms
@@ -158,11 +166,10 @@ class Tool:
 
     @cached_property
     def max_epochs(self) -> int:
-        """The epochs of a call. A finishing call needs some for its late answer, also without an undo."""
+        """The epoch limit per call. Even without an undo, a finishing call needs spare epochs for a late result."""
         return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.finishes else _EPOCHS
 
 
 def require_in_doubt(in_doubt: object) -> None:
-    """Raise UsageError if the option has none of its two values."""
     if in_doubt not in get_args(InDoubt):
         raise UsageError(f'in_doubt is {in_doubt!r:.40}: write in_doubt="finish" or in_doubt="undo"')

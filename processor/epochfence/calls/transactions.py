@@ -1,14 +1,17 @@
-"""A transaction: an outer call whose tool is a block of the program. Only its inner calls have effects.
+"""Transactions (sagas): blocks of user code whose fenced calls are rolled back together.
 
-A transaction commits with nothing in flight:
+A transaction is a parent call whose "tool" just waits for the block to exit. If the block raises or times out, that
+call is aborted, which undoes its nested calls. `Ended` is the result of a call.
 
-1. If a caller stops waiting for a call, the call is rolled back at once. Later calls of the block wait until that is
-   durable, so that its undo cannot remove their effects.
-2. The end waits for each call whose caller still waits.
-3. The end rolls back each call that may still get an effect of which no caller knows.
+No call may be in flight at commit:
 
-A block may also stop waiting for a task or a thread, and not cancel it. That caller gets its answer, and the block may
-still read it. So the effect stands, and the commit names the call in a warning.
+1. A call whose caller stops waiting is *abandoned* and rolled back immediately. Later calls in the block wait until
+   that is durable, so that its undo cannot remove their effects.
+2. `end` waits for every call that still has a waiting caller.
+3. `end` rolls back every call that could still have an effect unknown to any caller.
+
+The block may also stop waiting for a task or thread without cancelling it. That task still gets its result, which the
+block may read, so the effect stays and the commit logs a warning.
 """
 
 import asyncio
@@ -40,9 +43,9 @@ log = Log()
 
 @dataclass(eq=False)
 class InnerCall:
-    """A request that a transaction's block has made.
+    """A request made in a transaction's block.
 
-    `task` gives its end. `take_back` ends it for a caller that will not get the answer, and returns its state then.
+    `roll_back` aborts or undoes it when its caller will not get the result, and returns the new state.
     """
 
     tool: str
@@ -50,19 +53,19 @@ class InnerCall:
     take_back: Callable[[], Coroutine[Any, Any, Ended | None]]
     is_abandoned: bool = False
     is_left_running: bool = False
-    """Its caller waits for it, but the block has stopped waiting for that caller."""
+    """Whether the block has stopped waiting for the task or thread that awaits this call."""
     taking_back: "asyncio.Task[Ended | None] | None" = None
 
     @property
     def ended(self) -> Ended | None:
-        """None while the request runs, and if it has opened no call."""
+        """The result, or None if the request is still running, was cancelled or raised."""
         if not self.task.done() or self.task.cancelled() or self.task.exception() is not None:
             return None
         return self.task.result()
 
 
 class Transaction:
-    """Use it in the event loop of the connection: `begin`, the block's calls, `end`."""
+    """One transaction. On the connection's event loop, call `begin`, run the block, then call `end`."""
 
     def __init__(
         self, shared: Services, run: Callable[[Request], Awaitable[Ended]], tool: Tool, name: str, timeout_ms: int
@@ -73,27 +76,27 @@ class Transaction:
         self._tool = replace(tool, timeout_ms=timeout_ms)
         self._inner: list[InnerCall] = []
         self._with_nested: list[InnerCall] = []
-        """The requests of its own block and of the transactions within it."""
+        """The direct calls plus those of nested transactions."""
         self.enclosing: Transaction | None = None
-        """The transaction in whose block this one has begun."""
+        """The parent transaction, if this one is nested."""
         self._takings_back: list[asyncio.Task[Ended | None]] = []
         self.checks_of_callers: set[Callable[[], None]] = set()
-        """For each open call whose caller cannot say that it has left: a function that abandons the call if it has."""
+        """Polling callbacks for callers that cannot signal cancellation. Each abandons its call if the caller left."""
         self.future_of_block: object = None
-        """The task, or the future of the thread, that has opened the block."""
+        """The task, or the thread's future, that entered the block."""
         self.outer: Run | None = None
-        """The run for the block's calls, after `begin`."""
+        """The parent run for the block's calls. Set by `begin`."""
         self.is_repeated = False
-        """The transaction has ended well before. Its calls get their answers, and no new call may start."""
+        """Whether this replays a committed transaction. Its calls return stored results, and no new call may start."""
         self.number = 0
         """The number of earlier transactions with this name that were undone."""
 
     async def begin(
         self, conversation: str | None, outer: Run | None, step: str = "", occurrence: int = 0
     ) -> Ended | None:
-        """Open the transaction. Returns the end of an earlier one with its name, if this one cannot start.
+        """Open the transaction and return None, or return the result of an earlier one that prevents it.
 
-        Its name counts within its conversation, its outer call and its `step`.
+        The transaction's name is scoped to its conversation, its parent call (`outer`) and its `step`.
         """
         await self._shared.calls.ledger(ledgers.conversation(conversation or self.name)).require_head("a transaction")
         loop = asyncio.get_running_loop()
@@ -138,6 +141,7 @@ class Transaction:
         return None
 
     async def _execute(self, call: RunningCall) -> bytes:
+        """Act as the transaction's tool: unblock `begin`, then wait for the block to exit."""
         self._begun.set_result(call.run)
         error = await self._block
         if error is not None:
@@ -146,7 +150,7 @@ class Transaction:
             raise AbortedError(error)
         return b"{}"
 
-    # ---- the calls of the block -------------------------------------------------------------------------------------
+    # ---- nested calls ------------------------------------------------------------------------------------------------
 
     async def until_calls_may_start(self) -> None:
         """Wait until the abandoned calls are durably rolled back."""
@@ -159,7 +163,7 @@ class Transaction:
             check()
 
     def add(self, call: InnerCall) -> None:
-        """The block has started a request."""
+        """Register a request started by the block."""
         self._inner.append(call)
         transaction: Transaction | None = self
         while transaction is not None:
@@ -167,7 +171,7 @@ class Transaction:
             transaction = transaction.enclosing
 
     def abandon(self, call: InnerCall, *, may_be_repeated: bool) -> None:
-        """The caller of a request has stopped waiting. A call that may be repeated is left running until the end."""
+        """Roll back a call whose caller stopped waiting. With `may_be_repeated`, defer that until `end`."""
         call.is_abandoned = True
         if not may_be_repeated:
             self._take_back(call)
@@ -179,7 +183,7 @@ class Transaction:
 
     @property
     def calls_with_effect(self) -> dict[str, str]:
-        """By call_id, the tool of each call that has had an effect or may have had one, also in nested blocks."""
+        """Tool names by call_id for the calls that may have had an effect, including those in nested blocks."""
         ends = [(call.ended, call.tool) for call in self._with_nested]
         return {end.outcome.call_id: tool for end, tool in ends if end and not isinstance(end.outcome, Failed)}
 
@@ -190,8 +194,9 @@ class Transaction:
         return all(tools[self._shared.agent + name].undo is not None for name in self.calls_with_effect.values())
 
     async def _leave_nothing_in_flight(self) -> None:
-        """Take the steps 2 and 3. The deadline ends the wait, because it undoes all calls."""
-        await asyncio.sleep(0)  # a task that the block's last line has made starts now
+        """Wait for awaited calls and roll back unobserved ones. Stop at the deadline, which undoes everything."""
+        # Let a task created on the block's last line start.
+        await asyncio.sleep(0)
         self._check_callers()
         for call in self._inner:
             call.is_left_running |= not call.task.done()
@@ -200,7 +205,8 @@ class Transaction:
             pending = [task for task in (*awaited, *self._takings_back) if not task.done()]
             if pending:
                 await asyncio.wait([*pending, self._whole], return_when=asyncio.FIRST_COMPLETED)
-                await asyncio.sleep(0)  # its caller may go on with another call
+                # Let the finished call's caller resume, since it may start another call.
+                await asyncio.sleep(0)
                 continue
             unknown = self._calls_unknown_to_the_block()
             if not unknown:
@@ -211,7 +217,7 @@ class Transaction:
             self._check_taken_back(call)
 
     def _warn_of_calls_left_running(self) -> None:
-        """Name the successes whose answers the block may not have read."""
+        """Warn about successful calls whose results the block may not have read."""
         left = {}
         awaited = set()
         for call in self._inner:
@@ -231,7 +237,10 @@ class Transaction:
             )
 
     def _calls_unknown_to_the_block(self) -> list[InnerCall]:
-        """The calls without an answer for the block. One that is given up may be finishing, and would then be kept."""
+        """Return the calls that could take effect without the block knowing.
+
+        These are abandoned calls, and timed-out ones, which may still succeed under `in_doubt="finish"`.
+        """
         heard = [call.ended.outcome for call in self._inner if call.ended is not None and not call.is_abandoned]
         answered = {outcome.call_id for outcome in heard if isinstance(outcome, Committed)}
         unknown = []
@@ -246,7 +255,7 @@ class Transaction:
         return unknown
 
     def _check_taken_back(self, call: InnerCall) -> None:
-        """Raise the error of a rollback that has not reached the log. The transaction must not commit then."""
+        """Prevent the commit by raising if the call's rollback did not reach the log. Log an irreversible success."""
         if call.taking_back is None or not call.taking_back.done() or call.taking_back.cancelled():
             return
         error = call.taking_back.exception()
@@ -259,10 +268,10 @@ class Transaction:
             said = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
             log.error(said, call_id=ended.outcome.call_id, transaction=self.name)
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- commit and abort --------------------------------------------------------------------------------------------
 
     def abort(self, error: BaseException) -> None:
-        """Have the transaction undone, unless its commit is on its way. This does not wait."""
+        """Start rolling back the transaction, unless it is already committing. Does not wait."""
         self._end_block(error)
 
     def _end_block(self, error: BaseException | None) -> None:
@@ -272,7 +281,10 @@ class Transaction:
             self._block.set_result(error)
 
     async def end(self, error: BaseException | None) -> tuple[Ended, NotUndone | None]:
-        """Commit the transaction, or undo it after an error or its deadline. Waits for the undos for a bounded time."""
+        """Commit, or roll back after an error or timeout and wait a bounded time for the undos.
+
+        Return the result and the first call that could not be undone, if any.
+        """
         try:
             if error is None:
                 await self._leave_nothing_in_flight()

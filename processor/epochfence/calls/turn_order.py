@@ -1,11 +1,14 @@
-"""Orders the chat turns of a conversation by their ids, as pure functions.
+"""Work out which calls came after a chat turn, so that Edit or Regenerate can roll them back. No I/O.
 
-1. A call belongs to the turn that its entry names, or that has adopted it. Any other belongs to the turn that began
-   last, unless a model has made it after the end of that turn.
-2. A turn comes after the one that the application has declared as its `after`.
-3. Turns that rule 2 does not relate are ordered by their beginnings.
+The input is the conversation's ledger: its requests, and a `TurnMark` for the start and end of each turn. Turns can
+overlap and retries can arrive late, so ledger order alone is not enough:
 
-Turns can overlap, and a retry can come late. So the calls after a turn need not be the last entries.
+1. A call belongs to the turn named in its entry, or to the turn that adopted it. Otherwise it belongs to the most
+   recently started turn, unless a model made it after that turn ended.
+2. A turn follows the turn that the application declared as its `after`.
+3. Turns not related by rule 2 are ordered by their start positions.
+
+A *declared* turn id comes from the application; other ids come from the agent framework.
 """
 
 from collections.abc import Iterable, Iterator
@@ -21,11 +24,11 @@ TurnId: TypeAlias = str | int | UUID
 
 TURN_ID: Final = "turn_id"
 DECLARED: Final = "declared"
-"""Fields of a call's entry, with the meanings of `TurnMark.turn` and `TurnMark.is_declared`."""
+"""TURN_ID and DECLARED are request metadata keys that mirror `TurnMark.turn` and `TurnMark.is_declared`."""
 
 
 def checked_id(name: str, given: object) -> str:
-    """An id as a text. Raises UsageError."""
+    """Return the turn id as a string, or raise UsageError naming the parameter `name`."""
     if not isinstance(given, TurnId) or isinstance(given, bool):
         raise UsageError(f"{name} must be the id of a turn: a str, an int or a UUID, not a {type(given).__name__}")
     if given == "":
@@ -34,7 +37,7 @@ def checked_id(name: str, given: object) -> str:
 
 
 def digest_of(conversation: str, turn: str) -> str:
-    """The form of a turn's id in the log."""
+    """Return the digest that represents a turn id in the log."""
     return sha256(f"{conversation}\n{turn}".encode(errors="surrogatepass")).hexdigest()[:16]
 
 
@@ -43,7 +46,7 @@ class _Request(NamedTuple):
     call_id: str
     turn: str | None
     began: int
-    """The number of the entry with which this try of its turn began."""
+    """The ledger position at which this attempt of its turn started."""
 
 
 class TurnOrder:
@@ -59,7 +62,7 @@ class TurnOrder:
         self._has_declared = False
         self._has_model_call = False
         self.has_ids_from_start = True
-        """False if a model has made a call before the present kind of ids was used."""
+        """False if a model made a call before the current kind of turn id (declared or framework) was in use."""
         for numbered in entries:
             entry = numbered.entry
             if entry.agent == agent and isinstance(entry, TurnMark):
@@ -72,7 +75,9 @@ class TurnOrder:
     def _add_mark(self, number: int, mark: TurnMark) -> None:
         is_new = mark.turn not in self._began
         if mark.after is not None and mark.after != mark.turn:
-            self._began.setdefault(mark.after, number - 1)  # a turn from before the first id
+            # The predecessor has no mark if it predates the use of turn ids.
+            self._began.setdefault(mark.after, number - 1)
+            # A retry may change its predecessor, unless that would create a cycle.
             if is_new or (not mark.is_end and mark.turn not in self._up_to(mark.after)):
                 self._after[mark.turn] = mark.after
         if not mark.is_end or (is_new and mark.is_declared):
@@ -92,7 +97,7 @@ class TurnOrder:
         self._has_newest_ended = False
 
     def _add_request(self, number: int, request: CallRequested) -> None:
-        """Rule 1. A framework's id that has not begun is that of a resumed run, so it names no turn."""
+        """Assign a request to a turn (rule 1). An unknown framework id belongs to a resumed run and is ignored."""
         turn = request.note.get(TURN_ID)
         is_by_model = "path" in request.note
         if turn is not None and turn not in self._began and request.note.get(DECLARED):
@@ -107,15 +112,16 @@ class TurnOrder:
         self._requests.append(_Request(number, request.call_id, turn, number if turn is None else self._began[turn]))
 
     def _up_to(self, turn: str | None) -> Iterator[str]:
-        """Rule 2: a turn and those before it, newest first."""
+        """Yield the turn and its declared predecessors, newest first."""
         while turn is not None:
             yield turn
             turn = self._after.get(turn)
 
     def requests_after(self, kept: str | None) -> set[int] | None:
-        """The numbers of the requests after a turn, or of all turns' for None. None if the log lacks that turn.
+        """Return the ledger positions of the requests after `kept_turn`, or None if that turn is unknown.
 
-        A request is left out if a kept turn has repeated its call afterwards, or has begun after its undo.
+        `kept_turn=None` selects the requests of all turns. A request is excluded if a kept turn later repeated its
+        call, or started after the call was undone.
         """
         if not self._began or (kept is not None and kept not in self._began):
             return None

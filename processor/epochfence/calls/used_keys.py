@@ -1,9 +1,12 @@
-"""Remembers that a key may have had an effect, for longer than the log remembers its call.
+"""Track which business keys may have had an effect, for longer than the log retains their calls.
 
-A repeat of an expired key is a new call with the first one's UUID. Its undo could remove the first effect, so it is
-escalated instead. The ledger is written before the tool starts, so no crash can hide an effect. An undo needs no
-entry, because it moves the key on to its next run, which has another UUID. A refusal of the repeat moves it on too,
-but the first effect still stands. So that next run inherits the UUID, and the backend can still deduplicate it.
+Suppose the payment with the key `order-42` succeeds, expires from the log, and is requested again. The new call sends
+the same idempotency key (UUID), so undoing it could refund the original payment. It is escalated instead.
+
+- Each use is written to a ledger (an append-only list in the log) before the tool starts, so a crash cannot hide it.
+- An undo needs no entry: the key advances to its next *run*, which has a new call_id and UUID.
+- If the backend refuses the repeated call, the key also advances, but the original effect still exists. The next run
+  therefore inherits the UUID, so that the backend can still deduplicate it.
 """
 
 from contextlib import suppress
@@ -21,7 +24,7 @@ WHY_NOT_UNDONE = "an expired call had the same key and UUID, and the undo could 
 
 
 async def record_start(calls: CallLog, call: CallRef) -> bool:
-    """Record that the call's tool is about to start. Returns whether an expired call may have an effect."""
+    """Record that the tool is about to start. Return whether an expired call with this id may have an effect."""
     ledger = calls.ledger(ledgers.key_use(call.call_id))
     use = KeyUse(call.incarnation)
     head = await ledger.append(use, expect=0, keep_ms=KEEP_MS)
@@ -29,6 +32,7 @@ async def record_start(calls: CallLog, call: CallRef) -> bool:
         return False
     newest = await ledger.newest(head)
     if newest is not None and newest.entry.is_other_than(call):
+        # Keep pointing at the expired call; the append only renews the retention.
         use = newest.entry
         _warn_of_repeat(call)
     await ledger.append(use, keep_ms=KEEP_MS)
@@ -36,7 +40,7 @@ async def record_start(calls: CallLog, call: CallRef) -> bool:
 
 
 async def warn_if_repeat(calls: CallLog, call: CallRef) -> None:
-    """For a request that joins a call. Its answer may be the expired call's, from the backend or from a lookup."""
+    """Warn a request that joins this call if the backend or lookup may return an expired call's result."""
     if await has_earlier_effect(calls, call):
         _warn_of_repeat(call)
 
@@ -50,7 +54,7 @@ def _warn_of_repeat(call: CallRef) -> None:
 
 
 async def record_no_effect(calls: CallLog, call: CallRef) -> None:
-    """Withdraw the call's entry. If this fails, a later undo is only escalated without need."""
+    """Withdraw the call's entry, best effort. At worst, a later undo is escalated unnecessarily."""
     ledger = calls.ledger(ledgers.key_use(call.call_id))
     with suppress(ClusterError):
         newest = await ledger.newest(await ledger.head())
@@ -59,13 +63,13 @@ async def record_no_effect(calls: CallLog, call: CallRef) -> None:
 
 
 async def has_earlier_effect(calls: CallLog, call: CallRef) -> bool:
-    """Whether an expired call with this call's id may have an effect."""
+    """Return whether an expired call with the same id may have an effect."""
     use = await calls.ledger(ledgers.key_use(call.call_id)).read_newest()
     return use is not None and use.is_other_than(call)
 
 
 async def pass_on(calls: CallLog, refused: CallRef, next_id: str) -> None:
-    """Let the run after a refused one inherit the idempotency key, if an expired call may have an effect with it."""
+    """Pass a refused run's idempotency key to the next run, if an expired call may have an effect under it."""
     use = await calls.ledger(ledgers.key_use(refused.call_id)).read_newest()
     if use is not None and use.is_other_than(refused):
         inherited = KeyUse(None, use.inherited_key or refused.call_id)
@@ -73,6 +77,5 @@ async def pass_on(calls: CallLog, refused: CallRef, next_id: str) -> None:
 
 
 async def inherited_key(calls: CallLog, call_id: str) -> str | None:
-    """The idempotency key that a later run has inherited, if any."""
     use = await calls.ledger(ledgers.key_use(call_id)).read_newest()
     return None if use is None else use.inherited_key
