@@ -1,8 +1,10 @@
-"""What a caller reads about a call that has ended without a result: the cause, the effect, and what is safe now.
+"""Builds the message that a model gets when a call ends without a result.
+
+The message gives the cause, the status of the side effect, and what is safe to do next:
 
     book was not done: it failed (HTTPError: 503 Service Unavailable).
-    Whatever it did is being undone automatically.
+    Any partial or late effect is being undone automatically, so do not undo it yourself.
     You may retry it, correct it, or try something else.
 
-`facts` reads the log, `rules` chooses the advice, and `texts` words it. Agents and the MCP proxy share all three.
+`inputs` reads the log, `rules` chooses the advice, and `texts` formats it. Agents and the MCP proxy share all three.
 """

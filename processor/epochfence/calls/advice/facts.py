@@ -1,4 +1,8 @@
-"""Reads the facts for the advice. The usual call, with one attempt in this process, costs no request."""
+"""Loads the `AdviceInputs` that determine what a model is advised to do after its call was aborted.
+
+`run` is the in-memory state of the tool's execution, or None if another request started the tool. In the common case, a
+single attempt in this process, it has everything needed and the log is not queried.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -19,19 +23,19 @@ from epochfence.protocol.conventions.tries import Ending, Tries, tries
 
 
 async def read_for_request(services: Services, request: Request, state: GivenUp, run: Run | None) -> CallFacts:
-    """`run` is None if another request has started the tool."""
+    """Load the call's inputs, and add what would happen if this caller repeated its request."""
     facts = await read_for_call(services, request.tool, state, run)
     if run is None:
         facts = replace(facts, error=await _read_error(services.calls, state))
     if request.identity.is_key:
         return replace(facts, joins_equal_call=True, reruns_if_absent=request.tool.lookup is not None)
-    # Equal calls are matched within one conversation and one outer call. A retry may have another outer call.
+    # Duplicates are only detected within one conversation and parent call, and a retry may have a different parent.
     is_matched = request.tool.finishes and request.conversation is not None and request.outer is None
     return replace(facts, joins_equal_call=is_matched, is_standalone=run is not None and _is_standalone(run))
 
 
 async def read_for_call(services: Services, tool: Tool, state: GivenUp, run: Run | None = None) -> CallFacts:
-    """The facts that are the same for every caller."""
+    """Load the inputs that are the same for every caller."""
     if state.reason == TAKEN_BACK:
         return CallFacts()
     attempts = Tries()
@@ -54,7 +58,11 @@ async def read_for_call(services: Services, tool: Tool, state: GivenUp, run: Run
 
 
 def _is_standalone(run: Run) -> bool:
-    """Attempts in other processes may have made inner calls, and so may an earlier run that has asked a question."""
+    """Whether the call is known to consist of a single attempt without nested calls.
+
+    Attempts in other processes may have made nested calls. So may an earlier run that paused for user input, in which
+    case `run.lineage` refers to that run.
+    """
     has_one_attempt = not (run.tool.finishes or run.tool.idempotent)
     return has_one_attempt and run.lineage.call_id == run.call_id and not run.has_inner_requests
 
@@ -67,6 +75,7 @@ async def _can_undo(services: Services, tool: Tool, state: GivenUp, run: Run | N
     if tool.undo is None or is_absent(state) or isinstance(state, Escalated | UnderWay):
         return tool.undo is not None
     labels = (await calls.tool_call(*ref_of(state))).labels
+    # The undo could also remove the effect of an expired call that had the same key.
     if KEY in labels and await has_earlier_effect(calls, ref_of(state)):
         return False
     return await _can_undo_inner_calls(calls, tools, state, {state.call_id})
@@ -80,7 +89,8 @@ async def _read_inner_calls(calls: CallLog, outer: Opened) -> list[ledgers.Inner
 
 async def _can_undo_inner_calls(calls: CallLog, tools: Mapping[str, Tool], outer: Opened, visited: set[str]) -> bool:
     for inner in await _read_inner_calls(calls, outer):
-        if inner.call_id in visited:  # by its key, a call can be within several others, or within itself
+        # A keyed call can have several parents, and can even be nested in itself.
+        if inner.call_id in visited:
             continue
         visited.add(inner.call_id)
         state = await calls.state(inner.call_id)
@@ -95,7 +105,7 @@ async def _can_undo_inner_calls(calls: CallLog, tools: Mapping[str, Tool], outer
 
 
 async def _read_error(calls: CallLog, state: GivenUp) -> ErrorSummary | None:
-    """The error with which the call was given up, as the log has stored it."""
+    """Read the tool error that aborted the call, or return None if it was aborted for another reason."""
     if not state.reason.startswith(remarks.ERROR):
         return None
     detail = await calls.read_error_detail(state.call_id)

@@ -1,12 +1,13 @@
-"""Chooses the advice for a call without a result. Nothing here reads a clock or the log.
+"""Pure rules that choose what a model is advised to do after its call was aborted.
 
-A model obeys us, so the advice forbids only what is unsafe or unwanted:
+Models follow the advice literally, so it forbids only what is unsafe or unwanted:
 
-1. If the effect is gone or is being undone, any call is safe. An equal one waits for the undo.
-2. But a call that somebody has stopped or rolled back is not wanted any more, and `max_attempts` ends the retries.
-3. If the effect may stay, only a call that joins this one is safe. It is advised if it can bring an outcome.
-4. But a request that has raised lands within `timeout + settle` or never. After that time, the model's own check of the
-   backend is evidence. A backend that rejects duplicates needs no check.
+1. If there is no side effect, or it is being undone, any call is safe. An identical call waits for the undo.
+2. Even so, a call that was cancelled or rolled back is no longer wanted, and `max_attempts` limits the retries.
+3. If the effect may remain, a repeat is safe only if it is deduplicated against this call. It is recommended only if it
+   can produce an outcome.
+4. Exception to 3: a request that raised an error takes effect within `timeout + settle` or never. After that, the model
+   can check the backend itself. A backend that rejects duplicates needs no check.
 """
 
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ _STOPPED_ON_PURPOSE = ("cancelled", "operator", TAKEN_BACK)
 
 
 class ErrorSummary(NamedTuple):
-    """A tool's exception. `message` may come from a backend, so it must stay out of notes."""
+    """A tool's exception. `message` may come from a backend, so it must not appear in notices to the model."""
 
     class_name: str
     message: str = ""
@@ -32,34 +33,34 @@ class ErrorSummary(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CallFacts:
-    """What the advice depends on, apart from the call's state. The defaults permit the least."""
+    """What the advice depends on, apart from the call's state. The defaults are the most conservative values."""
 
     can_undo: bool = False
-    """Whether the call has an undo, and so has each inner call that may have an effect."""
+    """The call and every nested call that may have an effect have an undo."""
     joins_equal_call: bool = False
-    """Whether a call with the same arguments gets this call's outcome, in place of a second effect."""
+    """A repeat with the same arguments gets this call's outcome instead of causing a second effect."""
     reruns_if_absent: bool = False
-    """Whether such a call also does the work if this one turns out to have had no effect."""
+    """Such a repeat runs the tool if this call turns out to have had no effect."""
     is_standalone: bool = False
-    """Whether the call is one attempt without inner calls, and an equal call would be a new request."""
+    """The call is a single attempt without nested calls, and a repeat would be a new request."""
     is_found_absent: bool = False
-    """Whether the last lookup of a finishing call has found nothing. The log closes the call a moment later."""
+    """The final lookup of an `in_doubt="finish"` call found no effect. The log closes the call shortly after."""
     has_used_all_attempts: bool = False
     is_rolled_back: bool = False
-    """A rollback has ended a finishing call. Its `reason` may be that of an earlier failure."""
+    """A rollback stopped an `in_doubt="finish"` call. Its `reason` may still refer to an earlier failure."""
     is_restored: bool = False
-    """The run that made the call was interrupted. The log cannot tell a crash from a Stop."""
+    """The agent run that made the call was interrupted, either by a crash or by the user pressing Stop."""
     is_ended_by_framework: bool = False
-    """A framework's own timeout or error has cancelled the call, and the run goes on."""
+    """The agent framework's own timeout or error cancelled the call, and the agent run continues."""
     lands_within_ms: int = 0
-    """The time after the failure in which a request may still land. The last undo runs at its end."""
+    """How long after the failure a request may still take effect. The final undo runs at the end of this period."""
     wait_timeout_ms: int = 0
-    """The time after which a waiting call is rejected."""
+    """How long a call may wait for an earlier one before it is rejected."""
     error: ErrorSummary | None = None
 
 
 class EffectStatus(Enum):
-    """What the log knows about the effect."""
+    """The status of an aborted call's side effect, as reported to the caller."""
 
     ABSENT = auto()
     BEING_UNDONE = auto()
@@ -70,7 +71,7 @@ class EffectStatus(Enum):
 
 
 NOT_DONE = (EffectStatus.ABSENT, EffectStatus.BEING_UNDONE)
-"""The caller reads "was not done" for these."""
+"""The statuses that are reported as "was not done"."""
 
 
 class Advice(Enum):
@@ -86,7 +87,7 @@ class Advice(Enum):
 
 
 def classify_effect(state: GivenUp, facts: CallFacts) -> EffectStatus:
-    """Kept is a subclass of Escalated, and UnderWay of Compensating, so the order matters."""
+    # Order matters: Kept is a subclass of Escalated, and UnderWay of Compensating.
     if isinstance(state, Kept):
         return EffectStatus.KEPT
     if isinstance(state, Escalated):
@@ -101,7 +102,6 @@ def classify_effect(state: GivenUp, facts: CallFacts) -> EffectStatus:
 
 
 def choose_advice(state: GivenUp, facts: CallFacts) -> Advice:
-    """Apply the rules of this module."""
     effect = classify_effect(state, facts)
     is_framework_timeout = state.reason == "cancelled" and facts.is_ended_by_framework
     is_unwanted = (state.reason in _STOPPED_ON_PURPOSE or facts.is_rolled_back) and not is_framework_timeout

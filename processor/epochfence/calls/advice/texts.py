@@ -1,7 +1,10 @@
-"""Words the cause, the effect and the advice for a model.
+"""Formats the cause, effect and advice that a model reads about an aborted call.
 
-No text promises a later message, because nothing wakes a model. None assumes a user, because a job has none. A ban
-names the one request, because a model takes "it" for the whole tool. Run `bench/agent_tasks` after any change.
+When changing a message, follow these rules and then run `bench/agent_tasks`:
+
+- Never promise a follow-up message, because nothing wakes the model later.
+- Never assume that there is a user, because a batch job has none.
+- Write "do not repeat this request" rather than "it", which models read as a ban on the whole tool.
 """
 
 import math
@@ -60,7 +63,7 @@ _LONG_WAIT_MS = 15_000
 
 
 def describe_failure(tool: str, state: GivenUp, facts: CallFacts, cause: str | None = None) -> str:
-    """What happened, and what is known of the effect. `cause` replaces the one in the log."""
+    """Describe what happened and what is known about the effect. `cause` overrides the logged cause."""
     if state.reason == TAKEN_BACK:
         return describe_rollback(tool, state)
     cause = cause or _describe_cause(state, facts)
@@ -78,7 +81,7 @@ def describe_failure(tool: str, state: GivenUp, facts: CallFacts, cause: str | N
 
 
 def describe_advice(state: GivenUp, facts: CallFacts) -> str:
-    """What is safe now."""
+    """Describe what the model can safely do next."""
     advice = choose_advice(state, facts)
     effect = classify_effect(state, facts)
     if advice is Advice.CHECK_FIRST:
@@ -92,7 +95,7 @@ def describe_advice(state: GivenUp, facts: CallFacts) -> str:
 
 
 def describe_rollback(call: str, undo: object) -> str:
-    """A call that succeeded and was then rolled back. `undo` is the state of its undo."""
+    """Describe a call that succeeded and was then rolled back."""
     if isinstance(undo, Kept):
         return f"{call} was done and was to be taken back, but an operator has decided that its effect stays."
     if isinstance(undo, Escalated):
@@ -102,7 +105,7 @@ def describe_rollback(call: str, undo: object) -> str:
 
 
 def cut_after_cause(message: str) -> str:
-    """Shorten an error that quotes the text of an inner call. That call's advice does not hold for the outer one."""
+    """Strip the effect and advice from a nested call's error message, since they do not apply to its parent."""
     for sentence in (*_EFFECTS.values(), _FOUND_ABSENT, *ADVICE.values(), RETRY_WHEN_FREE):
         message = message.partition(f". {sentence}")[0]
     return message
@@ -110,7 +113,7 @@ def cut_after_cause(message: str) -> str:
 
 def _describe_cause(state: GivenUp, facts: CallFacts) -> str:
     kind = state.reason.partition(": ")[0]
-    # After an error, lookups or retries may use up the time. The log then has the deadline as its reason.
+    # If lookups or retries ran out of time after an error, the logged reason is "deadline". Still report the error.
     if facts.error is not None and kind in ("error", "deadline", "unknown"):
         return f"it failed ({': '.join(filter(None, facts.error))})"
     if kind == "error":

@@ -1,12 +1,15 @@
-"""Finishes a call that is in doubt, in place of undoing it: `in_doubt="finish"`.
+"""Forward recovery ("finishing") for tools with `in_doubt="finish"`.
 
-- `rules`: all decisions, as pure functions.
-- `tries_ledger`: the state that the replicas share about the tries of a call.
-- `lease`: the right to run a try. An `idempotent` tool that is undone in doubt uses it too.
-- `retry_loop`: waits for the caller, asks `lookup`, and begins tries.
-- `attempt`: runs the tool once, holds its lease, and reports its end.
-- `retry_rules`: whether a try that has raised is retried, and when.
-- `reconciler`: the compensation of a fenced call. It keeps a late answer, or lets the undo begin.
-- `duplicate_calls`: finds the earlier call whose answer an equal call of the conversation gets.
-- `client_retries`, `deliveries`, `remote_attempt`: the same for the remote clients and servers of the MCP proxy.
+A call is *in doubt* if it has no result but may have had a side effect. Say `charge_card` times out. By default the
+charge is undone. This package completes it instead: it waits for a late result, searches the backend with the tool's
+`lookup` function, or retries with the same idempotency key.
+
+- `rules`, `retry_rules`: the decision logic, as pure functions.
+- `attempt_ledger`: the attempt state that replicas share through the log.
+- `lease`: the right to run an attempt. Also used by `idempotent` tools that are undone when in doubt.
+- `retry_loop`: runs lookups and starts attempts while a caller is waiting.
+- `attempt`: runs one attempt and reports its outcome.
+- `reconciler`: takes over once the call is fenced. It keeps a late result or lets the undo start.
+- `duplicate_calls`: gives a model that repeats a call the result of the original.
+- `client_retries`, `deliveries`, `remote_attempt`: the equivalents for the MCP proxy's clients and servers.
 """

@@ -1,7 +1,10 @@
-"""One try of a finishing call. It runs the tool, holds the lease meanwhile, and reports the end.
+"""Runs one attempt of an `in_doubt="finish"` call under its lease, and reports the outcome.
 
-A try goes on after its caller has left, and after the call is fenced. An answer goes into the log as a Result. An error
-goes only into the ledger, because a Result would fence the call while another try or `lookup` can still end the doubt.
+`RetryLoop` starts each attempt in its own task, which keeps running after the caller leaves or the call is fenced
+(timed out in the log). A result is sent as a Result event. An error is recorded only in the call's attempt ledger,
+because a Result would fence the call while a retry or the tool's `lookup` could still complete it.
+
+A *refusal* is an error that shows the backend rejected the request. A tool declares one by raising `NoEffect`.
 """
 
 import asyncio
@@ -32,22 +35,23 @@ _STOPPED = "stopped: its planner was closed"
 
 
 class WaitingCaller(Protocol):
-    """The caller that has begun a try."""
+    """The caller that started an attempt."""
 
     def can_wait_ms(self, delay_ms: int) -> bool:
-        """Whether it would still begin a try after this delay."""
+        """Whether the caller would still start an attempt after this delay."""
 
     async def wait_for_slot(self) -> bool:
-        """Wait until the tool has a thread. Returns False if the caller's time ends first."""
+        """Wait for a free thread for the tool. Return False if the caller times out first."""
 
     async def may_try_now(self) -> bool:
         """Whether the tool may run again. Raises ClusterError."""
 
 
 class Attempt:
-    """The try with the number `running.attempt`.
+    """Attempt number `running.attempt` of a call.
 
-    `is_retry`: an earlier try may have an effect. `previous`: the caller's try before this one.
+    `is_retry` means that an earlier attempt may have had an effect. `before` is the state that was saved before the
+    tool first ran, and `previous` is this caller's previous attempt.
     """
 
     def __init__(
@@ -67,21 +71,21 @@ class Attempt:
         self._running = running
         self._is_retry = is_retry
         self._follows_doubt = is_retry
-        """Whether an earlier start of the tool may have an effect, also one under this lease."""
+        """Like `_is_retry`, but also covers earlier executions within this attempt."""
         self._settled_ms = 0
         self._lease = Lease(call.calls, call.ledger, running.run)
         self._before = before
         self._requests: int = running.attempt if previous is None else max(running.attempt, previous._requests + 1)
-        """The starts of the tool so far. The ledger lacks those that were repeated after a rate limit."""
+        """Tool executions so far, including repeats after a rate limit, which the ledger does not count."""
         self._is_found = False
         self._retry_after_ms = 0
         self.try_at_ms = 0
-        """The time for the caller's next try. 0 if the caller does not wait that long."""
+        """When the caller should retry, or 0 if it cannot wait that long."""
         self.error_remark = ""
-        """The error of the tool as the remark of a Result, if the try has raised or a retry was refused."""
+        """The reason code for a Result event. Set if the attempt raised or a retry was refused."""
 
     async def run(self, caller: WaitingCaller) -> Reaction:
-        """Run the tool. Returns what the caller does next, once the end of the try is in the log."""
+        """Run the tool, record the outcome in the log, and return what the caller should do next."""
         async with self._lease:
             try:
                 answer, error, reaction = await self._run_tool(caller)
@@ -89,7 +93,8 @@ class Attempt:
                 await self._report_error(_STOPPED)
                 raise
             if self._running.run.cancelling is not None:
-                await asyncio.shield(self._running.run.cancelling)  # the first of the two in the log counts
+                # Whichever reaches the log first wins, so let a pending cancellation go before the result.
+                await asyncio.shield(self._running.run.cancelling)
             if error is None:
                 await self._report_answer(answer or b"")
             elif isinstance(error, NoEffect) and reaction is not Reaction.DROP:
@@ -99,7 +104,7 @@ class Attempt:
         return reaction
 
     async def _run_tool(self, caller: WaitingCaller) -> tuple[bytes | None, BaseException | None, Reaction]:
-        """The tool's answer or error. A rate limit that the tool has declared is waited out under this try's lease."""
+        """Return (result, error, next action). Rate limits and read lag are waited out under the same lease."""
         while True:
             answer, error = await end_of(self._request.execute, self._running)
             if error is None:
@@ -118,10 +123,14 @@ class Attempt:
                 return None, error, reaction_to(failed._replace(is_last=True), has_lookup=False)
 
     async def _look_up(self, error: BaseException, verdict: AttemptVerdict) -> bytes | None:
-        """Ask `lookup` before the caller is told of a failure. Only before the undo of a refusal is it polled."""
+        """Check the backend for the effect before reporting a failure.
+
+        Poll repeatedly only if the error is a refusal that is about to trigger the undo.
+        """
         tool = self._call.tool
         is_polled = verdict is AttemptVerdict.REFUSED and not self._is_retry
-        with suppress(NoEffect):  # the compensation asks again
+        # NoEffect can be ignored here, because the compensation repeats the lookup.
+        with suppress(NoEffect):
             return await poll_lookup(
                 tool,
                 effect_of(self._running, self._before, self._request.labels),
@@ -132,7 +141,7 @@ class Attempt:
         return None
 
     def _note_failure(self, error: BaseException, caller: WaitingCaller) -> FailedAttempt:
-        """Set the time of the next attempt, and return the facts for the rules."""
+        """Schedule the next attempt and classify the error for `choose_failure_action`."""
         now_ms = self._call.calls.now_ms()
         classified = classify(error)
         asked_ms = classified.retry_after_ms(now_ms)
@@ -171,10 +180,8 @@ class Attempt:
         why = warn_of_outcome("a tool", self._running.tool, self._running.call_id, error)
         return with_message(why, error, messages=records_messages(self._call.calls.connection))
 
-    # ---- the end of the try -----------------------------------------------------------------------------------------
-
     async def _report_answer(self, answer: bytes) -> None:
-        """Send the answer. If the call was in doubt, the answer says how it was finished."""
+        """Send the result. If the call was in doubt, tag it with how it was recovered."""
         run = self._running.run
         run.apply(RunEvent.RETURNED)
         if self._is_found:
@@ -196,20 +203,22 @@ class Attempt:
             await report_refusal(self._services, self._call, self._running, refusal)
 
     async def _report_error(self, remark: str, *, drops: bool = False) -> None:
-        """Record the error, and until when the request can still land. `drops` ends the finishing."""
+        """Record the error and how long the request may still take effect. `drop` stops forward recovery."""
         self.error_remark = remark
         await self._lease.stop_renewing()
         until_deadline_s = max(self._running.run.deadline_s - asyncio.get_running_loop().time(), 0)
         deadline_ms = self._call.calls.now_ms() + round(until_deadline_s * 1000)
         tries = await self._record_end(lands_until_ms=deadline_ms + self._call.tool.settle_ms, drops=drops)
         if tries.ending not in (None, Ending.KEPT):
-            await self._call.send_unknown(remark)  # the undo must run again after this try
+            # The undo may already have run. This triggers it again, so that it covers this attempt.
+            await self._call.send_unknown(remark)
 
     async def _record_end(self, lands_until_ms: int, *, drops: bool = False) -> Tries:
         number = self._running.attempt
         until_ms = max(lands_until_ms, rules.held_for_retry_ms(self._call.options, self.try_at_ms))
         if self.try_at_ms:
-            until_ms = max(until_ms, self._retry_after_ms)  # no replica closes the call while its caller waits
+            # Keep other replicas from closing the call while its caller waits to retry.
+            until_ms = max(until_ms, self._retry_after_ms)
 
         def transition(tries: Tries) -> Tries:
             ended = rules.end_try(tries, number, until_ms, self._retry_after_ms)
@@ -219,9 +228,9 @@ class Attempt:
 
 
 async def report_refusal(services: Services, call: OpenedCall, running: RunningCall, refusal: NoEffect) -> None:
-    """End a call whose try `running.attempt` was refused, after earlier tries without an effect.
+    """Fail a call whose current attempt was refused and whose earlier attempts had no effect.
 
-    The ledger comes first, because another caller may just have begun a further try.
+    Update the ledger first, because another caller may have just started a new attempt.
     """
     transition = partial(rules.refuse, number=running.attempt)
     tries = await retry(partial(call.ledger.change, transition))

@@ -1,10 +1,10 @@
-"""The rule for a remote client's call that equals an earlier call whose outcome the client has not received.
+"""Decides how the MCP proxy handles a client that repeats a call whose outcome it never received.
 
-1. It is a retry only if it is certainly of the same account, and no other write of that client lies between the two.
-   A retry gets the first call's answer, and the tool does not run.
-2. If the first call had no effect, the new one runs.
-3. In every other case it is refused once, and runs if the client asks again. An idempotent tool needs no refusal for
-   an unknown outcome.
+1. The repeat counts as a retry only if it is certainly from the same account, and the client made no other write in
+   between. A retry gets the original call's result, and the tool does not run.
+2. If the original had no effect, the repeat runs.
+3. Otherwise the repeat is rejected once, and runs if the client sends it again. If the tool is idempotent and the
+   original's outcome is unknown, the repeat runs immediately.
 """
 
 from enum import Enum, auto
@@ -21,8 +21,6 @@ class Fate(Enum):
 
 
 class RepeatAction(Enum):
-    """The treatment of the later call."""
-
     RUN = auto()
     REPLAY = auto()
     WAIT = auto()
@@ -30,7 +28,7 @@ class RepeatAction(Enum):
 
 
 class Repeat(NamedTuple):
-    """The facts about two equal calls. `fate` is that of the first."""
+    """How a repeated call relates to the original."""
 
     fate: Fate
     is_same_account: bool
@@ -39,12 +37,10 @@ class Repeat(NamedTuple):
 
     @property
     def is_retry(self) -> bool:
-        """Whether the later call stands for the first one (rule 1)."""
         return self.is_same_account and not self.has_write_between
 
     @property
     def action(self) -> RepeatAction:
-        """The treatment of the later call, by the module's rules."""
         if self.fate is Fate.FAILED or (self.fate is Fate.UNKNOWN and self.is_idempotent):
             return RepeatAction.RUN
         if self.fate is Fate.UNKNOWN or not self.is_retry:

@@ -1,13 +1,14 @@
-"""Which outcomes of finishing calls have reached their remote clients. All replicas share that through the log.
+"""Tracks which call outcomes have reached the MCP proxy's clients, so that a client's retry can be recognized.
 
-A remote client has no history that the fence could read, and no name that outlives its connection. So the clients of
-an agent share one conversation ledger, and each entry names its account:
+A client may disconnect during `charge_card` and repeat the call through another replica. It has no readable history and
+no identity that outlives its connection. All clients of an agent therefore share one ledger (an append-only list in the
+log), whose entries identify the client's account:
 
-- `CallRequested`, before the tool starts. If the replica dies, another one finds the call by it.
-- `CallAwaited`: the client has left without the outcome. The call is *pending*. A later entry replaces an earlier one.
-- `CallTold`: a client has received the outcome of a pending call.
+- `CallRequested`: written before the tool starts, so that another replica can find the call if this one dies.
+- `CallUnreported`: the client left without the outcome, which makes the call *pending*. The latest entry wins.
+- `CallReported`: a client received the outcome of a pending call.
 
-The outcome itself is read from the call. The caller of this module only decides that a client has left, or has read.
+Outcomes are read from the calls themselves. The proxy only reports that a client has left or has received one.
 """
 
 import asyncio
@@ -34,7 +35,7 @@ from epochfence.system.tasks import RunningTasks
 
 KEEP_S = 24 * 3600
 _WINDOW = 1_000
-"""A replica reads only this many of the newest entries. A pending call is entered again before it leaves them."""
+"""Replicas read only this many recent entries. A pending call is rewritten before it falls out of the window."""
 _MOST_PENDING = _WINDOW // 4
 _FLUSH_S = 10.0
 _STORED = ("digest", "environment", "lasting", "timeout_ms", "has_write_after", "refused_for")
@@ -45,40 +46,39 @@ class RemoteClient(Protocol):
 
     @property
     def has_left(self) -> bool:
-        """Whether the client has gone, or seems so."""
+        """Whether the client has disconnected, or appears to have."""
 
 
 @dataclass(eq=False)
 class Delivery:
-    """A call whose outcome is owed to a client. Equal calls have the same `digest`.
-
-    Clients with the same `environment` have one account, and those with the same `lasting` may have. `at_s` is the time
-    of the request on the event loop's clock. `arguments` and `payload` are as in the log.
-    """
+    """A call whose outcome must be delivered to a client. The names in `_STORED_FIELDS` are ledger keys."""
 
     call_id: str
     tool: str
     at_s: float
+    """On the event loop's clock."""
     digest: str
+    """The same for identical calls."""
     environment: str
+    """Account fingerprint. Clients with the same value certainly use the same account."""
     lasting: str | None
+    """A weaker fingerprint that survives token rotation. Clients with the same value may use the same account."""
     timeout_ms: int = 0
     has_write_after: bool = False
     refused_for: list[str] = field(default_factory=list)
-    """The environments whose equal call was refused once."""
+    """The environments whose repeat of this call has already been rejected once."""
     fate: Fate = Fate.RUNNING
     arguments: bytes | None = None
     payload: bytes | None = None
     client: Callable[[], RemoteClient | None] = lambda: None
     is_owed_here: bool = False
-    """Whether this replica has told a client of the call, and so owes it any correction."""
+    """This replica reported the call to a client, so it must also deliver any correction."""
     number: int = 0
-    """The number of its newest entry."""
+    """The position of the call's latest ledger entry."""
     ended: "asyncio.Future[None]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
     @property
     def age_s(self) -> float:
-        """The time since the request."""
         return asyncio.get_running_loop().time() - self.at_s
 
     @property
@@ -88,7 +88,6 @@ class Delivery:
         return client is not None and not client.has_left
 
     def end(self, fate: Fate, payload: bytes | None = None) -> None:
-        """Set the outcome, and wake those who wait for it."""
         self.fate = fate
         self.payload = payload
         if not self.ended.done():
@@ -96,14 +95,14 @@ class Delivery:
 
 
 class Deliveries:
-    """One replica's view of the deliveries of an agent. Under rules without ledgers it knows only its own."""
+    """One replica's view of an agent's deliveries. If the log does not support ledgers, it sees only its own."""
 
     def __init__(self) -> None:
         self.pending: dict[str, Delivery] = {}
         self._of_others: dict[str, Delivery] = {}
-        """The requests of other replicas that are not known to have lost their clients."""
+        """Requests made through other replicas, whose clients are presumed to be connected."""
         self._newest_of: dict[str, Delivery] = {}
-        """The newest of these requests for each environment."""
+        """The latest peer request of each environment."""
         self._replica = secrets.token_hex(4)
         self._incarnation: int | None = None
         self._read = 0
@@ -114,7 +113,7 @@ class Deliveries:
 
     @asynccontextmanager
     async def connected(self, calls: CallLog, agent: str) -> AsyncIterator[None]:
-        """Use this log. All other methods need it, and those that wait raise ClusterError."""
+        """Attach to the log. All other methods require this, and the async ones can raise ClusterError."""
         self._calls = calls
         self._agent = agent
         self._ledger = calls.ledger(ledgers.conversation(f"~clients/{agent}"))
@@ -130,30 +129,31 @@ class Deliveries:
     # ---- writing ----------------------------------------------------------------------------------------------------
 
     async def record_request(self, delivery: Delivery) -> None:
-        """Enter a call before its tool starts, and read all entries before it."""
+        """Record a call before its tool starts, and catch up on the preceding entries."""
         entry = CallRequested(delivery.call_id, delivery.tool, self._agent, note=self._note(delivery))
         head = await self._ledger.append(entry, keep_ms=KEEP_S * 1000)
         await self._read_up_to(head)
         self.note_write(delivery.environment, delivery.digest)
         delivery.number = 0 if head is None else head.count
+        # Rewrite pending calls before they fall out of the read window.
         for old in [old for old in self.pending.values() if old.number < self._read - _WINDOW // 2]:
             self.mark_pending(old)
 
     def mark_pending(self, delivery: Delivery) -> "asyncio.Task[None]":
-        """Record that no client has the call's outcome. Call this again after a change of its stored fields."""
+        """Record that no client has the call's outcome. Call this again whenever a stored field changes."""
         delivery.number = self._read
         self._of_others.pop(delivery.call_id, None)
         self.pending[delivery.call_id] = delivery
         return self._write(CallAwaited(delivery.call_id, delivery.tool, self._agent, note=self._note(delivery)))
 
     def mark_received(self, delivery: Delivery) -> None:
-        """Record that a client has all that is known of the call. An answer in time needs no entry."""
+        """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         delivery.is_owed_here = True
         if self.pending.pop(delivery.call_id, None) is not None or delivery.fate is Fate.UNKNOWN:
             self._write(CallTold(delivery.call_id, self._agent, {"by": self._replica}))
 
     def note_write(self, environment: str, digest: str) -> None:
-        """A client makes a write. So it lies after the newest request that its account has made through a replica."""
+        """Mark the account's latest peer request as followed by a different write, so that a repeat is no retry."""
         newest = self._newest_of.pop(environment, None)
         if newest is not None and newest.digest != digest and newest.call_id in self._of_others:
             newest.has_write_after = True
@@ -163,7 +163,6 @@ class Deliveries:
         return stored | {"by": self._replica, "at_ms": self._calls.now_ms() - round(delivery.age_s * 1000)}
 
     def _write(self, entry: ConversationEntry) -> "asyncio.Task[None]":
-        """Append an entry in the background, after the earlier ones."""
 
         async def append() -> None:
             async with self._writing:
@@ -174,15 +173,16 @@ class Deliveries:
     # ---- reading the ledger -----------------------------------------------------------------------------------------
 
     async def refresh(self) -> None:
-        """Read what other replicas have entered."""
+        """Read the entries that other replicas have written."""
         await self._read_up_to(await self._ledger.head())
 
     async def _read_up_to(self, head: LedgerHead | None) -> None:
-        """Fold the new entries, and read the outcome of each call that has become pending by them."""
+        """Apply new entries, evict old pending calls, and read the outcomes of newly pending ones."""
         async with self._reading:
             if head is not None:
                 for numbered in await self._new_entries(head):
-                    with suppress(KeyError):  # another program has written it
+                    # An entry written by another program may lack the expected fields.
+                    with suppress(KeyError):
                         self._take(numbered)
                 self._read = max(self._read, head.count)
             for place, delivery in enumerate(reversed(list(self.pending.values()))):
@@ -193,7 +193,7 @@ class Deliveries:
                     self.follow(delivery)
 
     async def _new_entries(self, head: LedgerHead) -> list[Numbered[ConversationEntry]]:
-        """The unread entries within the window and the last day, oldest first."""
+        """Read the unread records within the read window and the retention period, oldest first."""
         if head.incarnation != self._incarnation:
             self._incarnation = head.incarnation
             self._read = 0
@@ -209,7 +209,7 @@ class Deliveries:
         return entries[::-1]
 
     def _take(self, numbered: Numbered[ConversationEntry]) -> None:
-        """Fold an entry. While a call's client is connected here, other replicas do not speak for it."""
+        """Apply another replica's entry, unless the call's client is connected to this replica."""
         entry = numbered.entry
         if not isinstance(entry, CallRequested | CallAwaited | CallTold) or entry.note is None:
             return
@@ -234,7 +234,10 @@ class Deliveries:
             del self._of_others[next(iter(self._of_others))]
 
     async def find_open_elsewhere(self, own: Delivery) -> Delivery | None:
-        """An earlier, equal call that another replica still runs. One whose replica has died becomes pending."""
+        """Find an earlier identical call that is still running on another replica.
+
+        If that replica has died, its call is marked as pending instead.
+        """
         for other in [other for other in self._of_others.values() if other.digest == own.digest][::-1]:
             if other.number > own.number or other.lasting != own.lasting:
                 continue
@@ -242,7 +245,8 @@ class Deliveries:
             if other.fate is Fate.RUNNING:
                 self.follow(other)
                 return other
-            await self.refresh()  # its client may have left since the last reading
+            # The other call's client may have disconnected since the last read.
+            await self.refresh()
             if self._of_others.pop(other.call_id, None) is not None and other.fate is Fate.UNKNOWN:
                 self.mark_pending(other)
                 self.follow(other)
@@ -251,7 +255,7 @@ class Deliveries:
         return None
 
     async def adopt(self, call_id: str) -> None:
-        """Make a request pending, because its replica is known to have died."""
+        """Mark a request as pending because its replica is known to have died."""
         await self.refresh()
         if call_id in self._of_others:
             await self.mark_pending(self._of_others[call_id])
@@ -263,7 +267,7 @@ class Deliveries:
         await self._take_state(delivery, await self._calls.state(delivery.call_id))
 
     def follow(self, delivery: Delivery) -> None:
-        """Keep reading the call until its outcome is known. An outcome that ends a doubt is pending again."""
+        """Watch the call in the background until its outcome is known."""
         if delivery not in self._followers and delivery.fate in (Fate.RUNNING, Fate.UNKNOWN):
             self._followers[delivery] = asyncio.create_task(retry(partial(self._follow, delivery)))
             self._followers[delivery].add_done_callback(lambda _: self._followers.pop(delivery))
@@ -279,10 +283,11 @@ class Deliveries:
                         return
 
     async def _take_state(self, delivery: Delivery, state: Standing | None) -> float:
-        """Set the fate that a state shows. Returns the seconds after which a running call needs another look, or 0."""
+        """Update the delivery from its call's state. Return the seconds until a running call's next check, or 0."""
         if state is None or isinstance(state, Cancelled):
             delivery.arguments = delivery.arguments or b""
-            if delivery.fate is Fate.RUNNING:  # a pending call has opened, so the log has forgotten it
+            # A pending call is known to have been opened, so its record must have expired.
+            if delivery.fate is Fate.RUNNING:
                 delivery.end(Fate.UNKNOWN if delivery.call_id in self.pending else Fate.FAILED)
             return 0
         opening = await self._calls.tool_call(state.call_id, state.incarnation)
@@ -305,7 +310,7 @@ class Deliveries:
         return 0
 
     def resolve(self, delivery: Delivery, fate: Fate, payload: bytes | None) -> None:
-        """Set an outcome. If a client here was told something else, the call is pending again."""
+        """Set the outcome. If this replica already reported a different one, the call becomes pending again."""
         is_news = delivery.fate not in (Fate.RUNNING, fate) and delivery.is_owed_here
         delivery.end(fate, payload or delivery.payload)
         if is_news:

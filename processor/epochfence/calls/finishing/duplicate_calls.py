@@ -1,15 +1,15 @@
-"""Finds the earlier call of a conversation whose answer an equal call gets, in place of a second effect.
+"""Detects that a model is repeating an earlier call, so that it gets that call's result instead of a second effect.
 
-A model that has no answer often asks again, under a new tool_call_id. The rules for a finishing tool without a key:
+A model whose `charge_card` timed out often calls it again under a new tool_call_id. A call is *abandoned* if its caller
+left without the outcome. For an `in_doubt="finish"` tool without a key:
 
-1. An equal call gets the end of an earlier one, if no caller waits for that call any more and its effect may stay. It
-   tries the newest earlier call, and then each whose caller has left, because equal calls may have run side by side.
-2. Once the conversation has been told that end, an equal call is a new call.
-3. A repeated step does not run a call anew if the conversation has made an equal call after it left the first one.
+1. A duplicate gets the outcome of an earlier call that is abandoned and whose effect may remain. The latest earlier
+   call is checked first and then every abandoned one, because identical calls may have run concurrently.
+2. Once that outcome has been reported to the conversation, an identical call counts as a new one.
+3. A replayed model step does not rerun an abandoned call if the conversation has made an identical call since.
 
-The entries of the conversation say which calls are equal, which have lost their caller, and which were told. A process
-reads each entry once. So a call costs no further request if it has no earlier equal one, or if this process has seen
-that one succeed in time.
+Each process indexes the conversation's ledger incrementally. A call needs no extra log query if it has no earlier
+duplicate, or if this process saw that duplicate succeed on time.
 """
 
 import asyncio
@@ -32,41 +32,40 @@ from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_re
 from epochfence.system.bounded_dict import BoundedDict
 
 _CONVERSATIONS = 10_000
-"""The number of conversations whose entries a process remembers."""
 _MAX_IDLE_MS = 24 * 3600 * 1000
-"""The entries of a conversation are dropped when it has been idle for this time, or for `retention_ms`."""
+"""An index is evicted after being idle for this long or for `retention_ms`, whichever is shorter."""
 
 
 def target_digest(target: bytes | None) -> str | None:
-    """A short text for a value of `Tool.target`. None if the tool says that the call equals no other."""
+    """Hash a `Tool.target` value, which identifies duplicate calls. None means that the call has no duplicates."""
     return None if target is None else sha256(target).hexdigest()[:32]
 
 
 _Likeness = tuple[str, str | None, str | None]
-"""The tool, the target and the outer call. Equal calls have them in common."""
+"""(tool, target digest, parent call_id)"""
 
 
 @dataclass(slots=True)
 class Index:
-    """The finishing calls of one conversation, as a fold of its entries."""
+    """The calls of one conversation, grouped by deduplication key."""
 
     incarnation: int | None
     entries: int = 0
     used_ms: int = 0
     requests: dict[_Likeness, list[Numbered[CallRequested]]] = field(default_factory=dict)
-    """The equal requests, the oldest first."""
+    """Oldest first."""
     left_at: dict[str, int] = field(default_factory=dict)
-    """call_id -> number of the first entry that says that its caller has left without its end."""
+    """call_id -> number of the first ledger entry that marks the call as abandoned."""
     told: set[str] = field(default_factory=set)
     first_places: dict[tuple[_Likeness, str], int] = field(default_factory=dict)
-    """For the first call_id of each call: the place of its first request in its list of `requests`."""
+    """(key, original call_id) -> index of that call's first request in `requests_by_key[key]`."""
     succeeded: set[str] = field(default_factory=set)
-    """The calls that this process has seen succeed without a fence, since their newest request."""
+    """Calls that this process has seen succeed on time since their latest request."""
     likenesses: dict[str, _Likeness | None] = field(default_factory=dict)
-    """By call_id. None if different requests have named it: an entry is sent before its id is known to be free."""
+    """None if different requests used the id. That can happen because the entry is written before the id is checked."""
 
     def take(self, numbered: Numbered[ConversationEntry]) -> None:
-        """Take the next entry. An entry that was taken before changes nothing."""
+        """Apply the next ledger record. Records that were already applied are ignored."""
         if numbered.number <= self.entries:
             return
         self.entries = numbered.number
@@ -77,7 +76,8 @@ class Index:
             likeness = entry.tool, entry.target, entry.outer
             equal = self.requests.setdefault(likeness, [])
             self.first_places.setdefault((likeness, entry.first_id), len(equal))
-            self.succeeded.discard(entry.call_id)  # the log may have forgotten the call, and open it anew
+            # If the call has expired from the log, this request reopens it.
+            self.succeeded.discard(entry.call_id)
             equal.append(Numbered(numbered.number, numbered.at_ms, entry))
         elif isinstance(entry, CallAwaited):
             self.left_at.setdefault(entry.call_id, numbered.number)
@@ -90,14 +90,14 @@ class Index:
             self.likenesses[entry.call_id] = None
 
     def before(self, own: CallRequested) -> Iterator[Numbered[CallRequested]]:
-        """The equal calls that were requested before the first request for this one, the newest first."""
+        """Yield the duplicates that precede this call's first request, newest first."""
         likeness = own.tool, own.target, own.outer
         equal = self.requests.get(likeness, [])
         end = self.first_places.get((likeness, own.first_id), len(equal))
         return map(equal.__getitem__, reversed(range(end)))
 
     def left_before(self, own: CallRequested) -> list[Numbered[CallRequested]]:
-        """The untold equal calls whose callers had left before the first request for this one, the newest first."""
+        """Return the unreported duplicates that were abandoned before this call's first request, newest first."""
         untold = self.left_at.keys() - self.told
         if not untold:
             return []
@@ -109,7 +109,7 @@ class Index:
         return [earlier for earlier in self.before(own) if earlier.entry.call_id in untold]
 
     def comes_after_leaving(self, own: CallRequested, first_id: str) -> bool:
-        """Whether the equal call just before `own` is `first_id`, and its caller left before `own` was requested."""
+        """Whether the duplicate just before `request` is `first_id`, and was already abandoned at that point."""
         earlier = next(self.before(own), None)
         likeness = own.tool, own.target, own.outer
         place = self.first_places.get((likeness, own.first_id))
@@ -119,14 +119,14 @@ class Index:
         return left_at is not None and left_at < self.requests[likeness][place].number
 
     def since_left(self, own: CallRequested, left_call_id: str) -> list[Numbered[CallRequested]]:
-        """The equal calls that were requested after the caller of the run `left_call_id` had left, the newest first."""
+        """Return the duplicates that were requested after `abandoned_id` was abandoned, newest first."""
         left_at = self.left_at.get(left_call_id, self.entries)
         equal = self.requests.get((own.tool, own.target, own.outer), [])
         return [later for later in equal[::-1] if later.number > left_at and later.entry.first_id != own.first_id]
 
 
 class DuplicateCalls:
-    """The indexes of the conversations of one process."""
+    """Finds duplicates, using a per-process LRU cache of conversation indexes."""
 
     def __init__(self, calls: CallLog, unfinished: OpenCalls) -> None:
         self._calls = calls
@@ -136,10 +136,10 @@ class DuplicateCalls:
     async def to_follow(
         self, conversation: str, head: LedgerHead, own: CallRequested, tool: Tool, replaces: str | None
     ) -> str | None:
-        """The first call_id of the call whose answer `own` gets, or None if `own` is a call of its own.
+        """Return the original call_id of the call that `request` duplicates, or None if it is a new call.
 
-        `head`: the conversation's state, after the entry of `own` if that is written.
-        `replaces`: the run that `own` is to replace, because that run was given up without an effect (rule 3).
+        `head` is the head of the conversation's ledger, including the entry for `request` if that has been written.
+        `replaces` is the id of a run that was aborted without an effect and that `request` would rerun (rule 3).
         """
         index = await self._updated_index(conversation, head, own)
         for later in [] if replaces is None else index.since_left(own, replaces):
@@ -151,7 +151,8 @@ class DuplicateCalls:
             if await self._names_another_call(earlier.entry, index, tool):
                 continue
             if earlier.entry.call_id in index.succeeded and earlier.entry.call_id not in index.left_at:
-                break  # its caller has got the answer (rule 2)
+                # Its caller received the result (rule 2).
+                break
             state = await self._state_after_its_caller(earlier, index, tool)
             if await self._is_untold(state, index, tool):
                 return earlier.entry.first_id
@@ -176,7 +177,7 @@ class DuplicateCalls:
         return index
 
     async def _names_another_call(self, entry: CallRequested, index: Index, tool: Tool) -> bool:
-        """Whether the call with the entry's id is not the one that the entry has requested."""
+        """Whether the entry's call_id actually belongs to a call with a different tool or target."""
         if index.likenesses[entry.call_id] is not None:
             return False
         state = await self._calls.state(entry.call_id)
@@ -187,29 +188,27 @@ class DuplicateCalls:
         return is_other_tool or target_digest(tool.target(call.arguments or b"")) != entry.target
 
     def _scope_of(self, name: str) -> str:
-        """Equal for the present and the earlier names of a tool."""
+        """Return an identifier that stays the same when a tool is renamed."""
         tool = self._unfinished.tools.get(name)
         return name if tool is None else tool.target_scope or name
 
     def has_every_request_followed(self, conversation: str, own: CallRequested, followed: str) -> bool:
-        """Whether earlier requests for `own` must also have found `followed`, which `to_follow` has just returned.
+        """Whether `find_original` must also have returned `original_id` for all earlier requests of this call.
 
-        A call that is untold now has been untold ever since its caller left. So none of them has started the tool.
+        If so, none of them started the tool. This relies on the fact that a call that is unreported now has been
+        unreported ever since it was abandoned.
         """
         index = self._indexes.get(conversation)
         return index is not None and index.comes_after_leaving(own, followed)
 
     def note_success(self, conversation: str, success: Committed) -> None:
-        """Remember the end of a call that this process has run, so that the next equal call need not ask for it."""
+        """Cache an on-time success, which saves the next identical call a log query."""
         index = self._indexes.get(conversation)
         if index is not None and not isinstance(success, KeptAnswer):
             index.succeeded.add(success.call_id)
 
     def _index_of(self, conversation: str, incarnation: int | None) -> Index:
-        """The index of a conversation.
-
-        It is new if its ledger was created again, and the least recently used one is dropped.
-        """
+        """Return the conversation's index and mark it as recently used. Reset it if the ledger was recreated."""
         index = self._indexes.pop(conversation, None)
         if index is None or index.incarnation != incarnation:
             index = Index(incarnation)
@@ -217,7 +216,6 @@ class DuplicateCalls:
         return index
 
     def _drop_idle_indexes(self, now_ms: int) -> None:
-        """Free the indexes of idle conversations. The next call of one reads its ledger again."""
         idle_ms = min(self._calls.retention_ms or _MAX_IDLE_MS, _MAX_IDLE_MS)
         while next(iter(self._indexes.values())).used_ms < now_ms - idle_ms:
             self._indexes.popitem(last=False)
@@ -225,9 +223,9 @@ class DuplicateCalls:
     async def _state_after_its_caller(
         self, earlier: Numbered[CallRequested], index: Index, tool: Tool
     ) -> Standing | None:
-        """The state of a call, or None while a caller is known to wait for it.
+        """Return the call's state, or None if a caller in this process is still waiting for it.
 
-        The process of an open call may have died. Such a call has lost its caller if it does not end in time.
+        An open call may belong to a process that has died, so wait until its deadline before treating it as abandoned.
         """
         call_id = earlier.entry.call_id
         if call_id in index.left_at:
@@ -244,7 +242,7 @@ class DuplicateCalls:
         return state
 
     async def _is_untold(self, state: Standing | None, index: Index, tool: Tool) -> bool:
-        """Whether the call may have an effect that stays, and the conversation does not know its end."""
+        """Whether the call may have a lasting effect whose outcome the conversation has not received."""
         if state is None or state.call_id in index.told or is_absent(state):
             return False
         if isinstance(state, Committed):

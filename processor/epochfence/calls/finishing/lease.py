@@ -1,7 +1,11 @@
-"""The lease of a try. It is the only way in which a tool starts again within one run of its call.
+"""The lease that a process must hold to run an attempt of a call's tool.
 
-A try begins by an entry in the ledger of the tries, so two replicas never begin the same one. While its tool runs, its
-process renews the lease. The first try has a lease without an entry, so a quick call writes nothing.
+A retry acquires the lease by a compare-and-set on the call's attempt ledger, so two replicas never start the same
+attempt. The holder renews the lease while the tool runs. The first attempt's lease is implicit, so a fast call writes
+nothing.
+
+`finishes` is true for tools with `in_doubt="finish"`, and false for idempotent tools that are undone at their deadline.
+`_ms` timestamps use the log's clock, and `_s` timestamps use the event loop's.
 """
 
 import asyncio
@@ -22,14 +26,14 @@ _LEASES_IN_AN_AGE = 8
 
 
 def lease_ms(timeout_ms: int, *, finishes: bool) -> int:
-    """The length of a lease. A call that is undone at its deadline has short ones, to leave time for another try."""
+    """Return the lease duration. It is short for a call that is undone at its deadline, to leave time for a retry."""
     if finishes:
         return max(timeout_ms, _SHORTEST_LEASE_MS)
     return min(max(timeout_ms // _LEASES_IN_A_TIMEOUT, 100), _TAKEOVER_LEASE_MS)
 
 
 class Lease:
-    """The lease of a try of `run`. It is renewed within `async with`."""
+    """The lease for one attempt of `run`. It is renewed in the background inside `async with`."""
 
     def __init__(self, calls: CallLog, ledger: TriesLedger, run: Run) -> None:
         self._calls = calls
@@ -40,12 +44,12 @@ class Lease:
         self._renewing: asyncio.Task[None] | None = None
 
     async def take_first(self) -> bool:
-        """Record a first try that starts late. Returns False if another process has gone on with the call."""
+        """Record the lease of a first attempt that starts late. Return False if another process has taken over."""
         tries = await self._renew(self._length_ms)
         return tries.begun == 1 and tries.ending is None
 
     async def extend_for_request(self, number: int) -> bool:
-        """Restart the timeout of the try `number`. Returns False if another process has gone on with the call."""
+        """Restart the attempt's timeout before it resends. Return False if another process has taken over."""
         asked_s = asyncio.get_running_loop().time()
         until_ms = self._calls.now_ms() + self._length_ms
         self._run.restart(self._run.tool.longest_ms / 1000)
@@ -53,7 +57,7 @@ class Lease:
         return tries.begun == number and tries.ending is None and self._is_confirmed_in_time(asked_s, until_ms)
 
     async def take_next(self, reading: Reading) -> Reading | None:
-        """Begin the try after those of `reading`, and restart the run's timeout. None if the tool must not start."""
+        """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
         tool = self._run.tool
         asked_s = asyncio.get_running_loop().time()
         until_ms = self._calls.now_ms() + self._length_ms
@@ -62,13 +66,14 @@ class Lease:
         if not await self._ledger.replace(reading, begun):
             return None
         if not self._is_confirmed_in_time(asked_s, until_ms):
-            return None  # this process was paused, and others may have gone on
+            # This process stalled, so another one may have taken over.
+            return None
         return Reading(begun, reading.entries + 1)
 
     def _is_confirmed_in_time(self, asked_s: float, until_ms: int) -> bool:
-        """Whether other processes still expect a request of this try.
+        """Whether the lease was still valid when the log confirmed it.
 
-        The estimate of the log's clock lags if all answers so far were late. So this process's clock must agree.
+        The local estimate of the log's clock lags if every response so far was slow, so check elapsed local time too.
         """
         waited_ms = (asyncio.get_running_loop().time() - asked_s) * 1000
         return self._calls.now_ms() < until_ms and waited_ms < max(self._length_ms, self._run.tool.timeout_ms)
@@ -76,6 +81,7 @@ class Lease:
     async def __aenter__(self) -> None:
         due_s = self._run.deadline_s
         if not self._ledger.finishes:
+            # Renew halfway through the lease.
             due_s = asyncio.get_running_loop().time() + self._length_ms / 2_000
         self._first_renewal = LazyTimer(due_s, self._begin_renewals)
 
@@ -83,7 +89,7 @@ class Lease:
         await self.stop_renewing()
 
     async def stop_renewing(self) -> None:
-        """A renewal that is still on its way does no harm: others then wait for one lease longer."""
+        """Stop renewing. A renewal that is already in flight only makes others wait for one more lease period."""
         if self._first_renewal is not None:
             self._first_renewal.cancel()
             self._first_renewal = None
@@ -95,7 +101,7 @@ class Lease:
         self._renewing = asyncio.create_task(self._keep_renewing())
 
     async def _keep_renewing(self) -> None:
-        """The leases grow with the age of the try, so a tool that hangs for days writes few entries."""
+        """Renew at half-life. Leases grow with the attempt's age, so a tool that hangs for days writes few entries."""
         began_ms = self._calls.now_ms()
         while self._calls.has_ledgers:
             length_ms = max(self._length_ms, (self._calls.now_ms() - began_ms) // _LEASES_IN_AN_AGE)
@@ -111,7 +117,10 @@ class Lease:
         )
 
     def _with_request(self, tries: Tries, length_ms: int) -> Tries:
-        """Add until when the try's request can land. A finishing call's lease covers its timeout, and implies that."""
+        """Add the latest time at which this attempt's request can take effect at the backend.
+
+        A finishing call does not need this, because its lease already covers its whole timeout.
+        """
         if self._ledger.finishes:
             return tries
         left_s = self._run.latest_deadline_s(length_ms / 1000) - asyncio.get_running_loop().time()

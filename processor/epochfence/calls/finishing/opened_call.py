@@ -1,4 +1,8 @@
-"""A finishing call as its caller and its compensation both use it: its ledger, its lookups and its Results."""
+"""Log and backend operations on an `in_doubt="finish"` call, shared by `RetryLoop` and `Reconciler`.
+
+`OpenedCall` sends the call's Result events. `LookupRunner` runs the tool's `lookup`, the user's function that searches
+the backend for the call's effect.
+"""
 
 import zlib
 from dataclasses import dataclass, replace
@@ -32,15 +36,15 @@ log = Log()
 _FIRST_PAUSE_MS = 100
 _LONGEST_PAUSE_MS = 5_000
 _LOOKS_IN_A_DOUBT = 10
-"""The delays between lookups stay short enough for this many of them within `timeout + settle`."""
+"""The backoff is capped so that this many lookups fit into `timeout + settle`."""
 _SHORTEST_LOOKUP_MS = 30_000
 _ANSWERS = "finishing"
-"""The execution_id of every success. So the fold takes a second answer for the first one, and dispatches no undo."""
+"""Shared by all successes, so that the processor treats a second result as a duplicate and dispatches no undo."""
 
 
 @dataclass(frozen=True, slots=True)
 class OpenedCall:
-    """A call of `tool` that is open in the log, or was."""
+    """A handle on a call that has been opened in the log. The call may have closed since."""
 
     calls: CallLog
     tool: Tool
@@ -50,19 +54,18 @@ class OpenedCall:
 
     @property
     def options(self) -> FinishOptions:
-        """The options of the tool that the rules need."""
         return finish_options(self.tool)
 
     async def read_start(self) -> StartEntry | None:
-        """The claims and the old state. None if the call has resources, and its tool has not started."""
+        """Read the call's resource claims and saved state. Return None if it has resources but has not started."""
         if not self.has_resources:
             return StartEntry({})
         return await self.calls.ledger(ledgers.start(self.ref)).read_newest()
 
     async def send_answer(self, answer: bytes, by: FinishedBy | None, *, is_resent: bool = False) -> None:
-        """Put an answer into the log. `by` is None if the answer came in time.
+        """Send the tool's result to the log. `finished_by` is None if it arrived on time.
 
-        If the answer is too large and the tool has no stand-in for it, the call is dropped.
+        If the result is too large and the tool has no placeholder for it, forward recovery is abandoned.
         """
         why = "" if by is None else finished_why(by, is_resent=is_resent)
         answer = await fitted_answer(self.calls, self.tool, answer)
@@ -76,7 +79,7 @@ class OpenedCall:
         await self.drop(Why.SIZE)
 
     async def send_refusal(self, payload: bytes | None) -> None:
-        """Say that the call has had no effect. A payload that is too large is left out."""
+        """Report that the call failed without an effect. An oversized payload is omitted."""
         try:
             decision = await self._send(Outcome.FAILURE, payload, "", new_id())
         except TooLargeError:
@@ -87,17 +90,17 @@ class OpenedCall:
         await self._send(Outcome.FAILURE, None, "", new_id())
 
     async def send_unknown(self, why: str) -> None:
-        """Say that the tool has ended without an answer. This fences the call."""
+        """Report that the outcome is unknown. This fences the call, which dispatches its compensation."""
         await self._send(Outcome.UNKNOWN, None, why, new_id())
 
     async def drop(self, why: str) -> None:
-        """End the finishing, so that the call is undone or needs an operator."""
+        """Stop forward recovery, so that the call is undone or escalated."""
         tries = await retry(partial(self.ledger.end, Ending.DROPPED))
         if tries.ending is not Ending.KEPT:
             await self.send_unknown(why)
 
     async def _send(self, outcome: Outcome, payload: bytes | None, why: str, execution_id: str) -> Decision:
-        """Every try answers under epoch 1. So the fold commits an answer only until the call is fenced."""
+        """Send a Result event. All attempts use epoch 1, so a result commits only while the call is not yet fenced."""
         calls = self.calls
         call_id, incarnation = self.ref
         now_ms = calls.connection.now_ms()
@@ -108,20 +111,20 @@ class OpenedCall:
 
 
 def finish_options(tool: Tool) -> FinishOptions:
-    """The options of a tool that can end a doubt."""
     return FinishOptions(tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms)
 
 
 def pause_ms(tool: Tool, earlier_pauses: int) -> int:
-    """The pause before a lookup or a try. Each pause is twice the one before it, up to a limit."""
+    """Return the exponential backoff before the next lookup or attempt."""
     longest_ms = min((tool.timeout_ms + tool.settle_ms) // _LOOKS_IN_A_DOUBT, _LONGEST_PAUSE_MS)
     return backoff(earlier_pauses, _FIRST_PAUSE_MS, max(longest_ms, _FIRST_PAUSE_MS))
 
 
 def retry_delay_ms(call: OpenedCall, requests: int, retry_after_ms: int | None) -> int:
-    """The delay after this many requests: the backoff or `Retry-After`, whichever is longer, with jitter.
+    """Return the longer of the backoff and `Retry-After`, with jitter.
 
-    The jitter comes from the call's id. So calls that fail together retry apart, and a seeded run repeats exactly.
+    The jitter is derived from the call's id, which spreads out calls that fail together and keeps seeded tests
+    deterministic.
     """
     backoff_ms = pause_ms(call.tool, requests)
     jitter_ms = zlib.crc32(f"{call.ref} {requests}".encode()) % (backoff_ms // 2)
@@ -129,7 +132,7 @@ def retry_delay_ms(call: OpenedCall, requests: int, retry_after_ms: int | None) 
 
 
 class Lookups:
-    """Asks the `lookup` of a call, and remembers the times that the rules need."""
+    """Runs a call's `lookup` and tracks its timing for `rules.next_step`."""
 
     def __init__(self, calls: CallLog, tool: Tool) -> None:
         self._calls = calls
@@ -140,20 +143,19 @@ class Lookups:
         self._found_nothing_ms = 0
 
     def begin_at(self, at_ms: int) -> None:
-        """Let the next lookup be due at this time, with a short backoff after it."""
+        """Schedule the next lookup and reset the backoff."""
         self._next_ms = at_ms
         self._count = 0
 
     def added_to(self, doubt: Doubt) -> Doubt:
-        """The doubt with the times of the lookups."""
         return replace(
             doubt, look_at_ms=self._next_ms, asked_ms=self._asked_ms, found_nothing_ms=self._found_nothing_ms
         )
 
     async def ask(self, effect: Effect, tries_begun: int) -> bytes | None:
-        """Return the answer, or None if the backend has no effect of the call. Raises the errors of `lookup`.
+        """Return the call's result, or None if the backend shows no effect. Errors from `lookup` propagate.
 
-        It raises NoEffect only if that ends the doubt. The refusal of a retry says nothing about earlier tries.
+        NoEffect propagates only if it is conclusive: a refused retry says nothing about earlier attempts.
         """
         assert self._tool.lookup is not None
         self._asked_ms = self._calls.now_ms()

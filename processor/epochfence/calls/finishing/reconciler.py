@@ -1,7 +1,8 @@
-"""The compensation of a finishing call that is fenced. Any replica runs it, and it never starts the tool.
+"""Decides whether a fenced (timed-out or failed) `in_doubt="finish"` call is kept or undone.
 
-It follows `rules.next_step` until the ledger has an ending. An answer closes the call as kept. After any other ending
-the usual undo goes on. So no undo runs for a call that may still be kept.
+This is the first step of the call's compensation. Any replica can run it, and it never starts the tool. It follows
+`rules.next_step` until the attempt ledger has a final outcome. If a result arrives late, or the tool's `lookup` finds
+one, the call is closed as *kept*. Only after any other outcome does the normal undo proceed.
 """
 
 import math
@@ -31,7 +32,7 @@ _ENDINGS = {NextAction.KEEP: Ending.KEPT, NextAction.CLOSE: Ending.ABSENT, NextA
 
 
 class Reconciler:
-    """One try of the compensation `run`. `lineage` names the ledger of the call's inner calls."""
+    """Reconciles a call for one attempt of the compensation `run`. `lineage` identifies its nested-call ledger."""
 
     def __init__(
         self, recovery: CallRecovery, unfinished: OpenCalls, call: OpenedCall, run: CompensationRun, lineage: str
@@ -45,9 +46,10 @@ class Reconciler:
         self._lookups = Lookups(call.calls, call.tool)
 
     async def keep_or_let_undo(self, effect: Effect) -> Tries:
-        """Return the final state of the tries if the call is not kept. `effect` is for `lookup`.
+        """Return the final attempt state if the call is not kept. `effect` is passed to `lookup`.
 
-        Raises NoAnswer after it has kept the call, PersonNeeded, and UndoFailedError for a `lookup` that fails.
+        Raises NoAnswer after keeping the call, so that the compensator sends nothing more. Raises PersonNeeded to
+        escalate, and UndoFailedError if the final lookup fails.
         """
         while True:
             was_running = self._unfinished.is_tool_running(self._run.call_id)
@@ -60,9 +62,11 @@ class Reconciler:
             inner = await self._inner_calls.head()
             unfinished = self._recovery.live(self._run)
             if was_running != self._unfinished.is_tool_running(self._run.call_id):
-                continue  # the reading may lack the end of that try
+                # A local attempt started or finished during the reads, so the snapshot may be stale.
+                continue
             has_inner_calls = inner is not None and inner.count > 0
-            has_lost_inner_calls = inner is not None and inner.count > 0 and inner.closed  # by an older replica
+            # A closed ledger means that a replica of an older release has started to undo the nested calls.
+            has_lost_inner_calls = inner is not None and inner.count > 0 and inner.closed
             if _is_unwanted(unfinished) or has_lost_inner_calls:
                 await self._call.ledger.end(Ending.TAKEN_BACK)
                 continue
@@ -78,7 +82,7 @@ class Reconciler:
             await self._take_step(self._lookups.added_to(doubt), reading, with_before)
 
     async def _take_step(self, doubt: Doubt, reading: Reading, effect: Effect) -> None:
-        """Do what the rules say next: wait, ask `lookup`, escalate, or record how the finishing has ended."""
+        """Wait, run a lookup, escalate, or record the final outcome, as the rules decide."""
         action, until_ms = rules.next_step(self._call.options, doubt)
         quiet_ms = rules.quiet_ms(doubt.tries, self._call.tool.settle_ms)
         if action is NextAction.WAIT:
@@ -96,7 +100,7 @@ class Reconciler:
             await self._call.ledger.replace(reading, rules.end(reading.tries, _ENDINGS[action], answer_seq))
 
     async def _look(self, effect: Effect, reading: Reading, *, is_last: bool) -> None:
-        """An answer begins a new epoch, whose compensation has the answer as its evidence."""
+        """Run `lookup` and send any result. That starts a new epoch, whose compensation gets it as `evidence`."""
         try:
             answer = await self._lookups.ask(effect, reading.tries.begun)
         except NoEffect:
@@ -113,7 +117,7 @@ class Reconciler:
                 await self._call.send_answer(answer, FinishedBy.LOOKUP)
 
     async def _close_as_kept(self, tries: Tries) -> NoReturn:
-        """Every replica sends the same execution_id, so a second OK is a plain duplicate."""
+        """Send the compensation's OK. All replicas use one execution_id, so a second OK is a harmless duplicate."""
         assert tries.answer_seq is not None, "a kept call has an answer"
         connection = self._calls.connection
         incarnation, epoch = self._run.token
@@ -125,6 +129,6 @@ class Reconciler:
 
 
 def _is_unwanted(call: UnfinishedCall) -> bool:
-    """Whether the call was cancelled, or was closed before this compensation. A caller may rely on its absence then."""
+    """Such a call must not be kept, because a caller may already rely on it having no effect."""
     is_closed = call.released is not None and call.released.decision.status is Status.COMMITTED
     return call.is_cancelled or is_closed

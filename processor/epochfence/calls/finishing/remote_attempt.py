@@ -1,6 +1,7 @@
-"""The end of a first try whose tool runs in another program, such as an MCP server.
+"""Reports the outcome of a call's first attempt when the tool runs in another program, such as an MCP server.
 
-Such a try can answer after its caller has stopped waiting, and it can be known as dead before its lease expires.
+The server may respond after the caller has stopped waiting, or be known to have died before the attempt's lease
+expires.
 """
 
 import asyncio
@@ -27,16 +28,17 @@ from epochfence.protocol.vocabulary import Cause
 
 
 async def end_dead_try(calls: CallLog, tool: Tool, permit: Permit) -> None:
-    """Release the lease of a try whose process has ended, so that the reconciliation begins at once."""
+    """Release the lease of an attempt whose process has exited, so that reconciliation starts immediately."""
     lands_until_ms = calls.now_ms() + tool.timeout_ms + tool.settle_ms
     ledger = TriesLedger(calls, ref_of(permit), Tries())
     await ledger.change(partial(rules.end_try, number=1, lands_until_ms=lands_until_ms))
 
 
 async def report_late_end(calls: CallLog, run: Run, tool_end: Awaitable[bytes]) -> None:
-    """Report the answer or the NoEffect of a try that has ended in doubt. Either closes an escalated call."""
+    """Wait for a late result or NoEffect error and report it. Either one closes an escalated call."""
     end: bytes | NoEffect | None = None
-    with suppress(Exception):  # any other error leaves the doubt as it is
+    # After any other error the outcome is still unknown, so there is nothing to report.
+    with suppress(Exception):
         try:
             end = await tool_end
         except NoEffect as refusal:
@@ -52,7 +54,7 @@ async def report_late_end(calls: CallLog, run: Run, tool_end: Awaitable[bytes]) 
 
 
 async def _close_as_refused(call: OpenedCall, refusal: NoEffect) -> None:
-    """Record the refusal. An escalated call also needs a new epoch, whose compensation finds nothing to undo."""
+    """Record the definite failure. If the call is escalated, start a new epoch so that its compensation closes it."""
     calls = call.calls
     await call.ledger.change(partial(rules.refuse, number=1))
     await call.send_refusal(refusal.payload)

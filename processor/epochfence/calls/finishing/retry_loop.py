@@ -1,7 +1,12 @@
-"""The wait of one caller for a finishing call. It follows `rules.next_step`: it asks `lookup`, and begins tries.
+"""Drives an `in_doubt="finish"` call towards a result while a caller is waiting for it.
 
-The caller that has opened the call runs the first try. A caller that repeats the call takes the same steps, also after
-the call is fenced. At the end of its wait a caller fences the call, and `reconciler` takes over.
+The caller that opened the call runs the first attempt. If that fails or is overdue, the loop follows `rules.next_step`:
+it waits, searches the backend with the tool's `lookup`, or starts another attempt. A caller that repeats the call runs
+the same loop, even after the call is fenced. A caller that runs out of time fences the call (times it out in the log),
+and `Reconciler` takes over.
+
+`Permit` is the state of an open call that is not yet fenced. A *slot* reserves a thread for the tool. `_ms` timestamps
+use the log's clock, and `_s` timestamps use the event loop's.
 """
 
 import asyncio
@@ -43,9 +48,10 @@ _NEVER_MS = 2**62
 
 
 class RetryLoop:
-    """One caller's wait for a finishing call.
+    """One caller's retry loop.
 
-    `opening` is the call's ToolCall. `run` has the state of this caller's tries, and `history` gets each new decision.
+    `tool_call` is the event that opened the call, `run` holds the state of this caller's attempts, and `history`
+    receives the call's decisions.
     """
 
     def __init__(
@@ -78,25 +84,25 @@ class RetryLoop:
         self._newest_try: Attempt | None = None
         self._try_at_ms = 0
         self._has_overtaken = False
-        """Whether this caller has begun an attempt beside that of another process, which may still answer."""
+        """This caller started an attempt while another process held a lease. That process may still succeed."""
         self._has_answer = False
         self._is_cancelled = False
         self._next_slot: Slot | None = None
         """The slot for a retry that is due."""
         self._pause: TimeLimit | None = None
-        """The limit of the present wait. `_wake` moves it to now."""
+        """The timeout of the current wait. `_wake` expires it early."""
 
-    # ---- from outside -----------------------------------------------------------------------------------------------
+    # ---- caller interface --------------------------------------------------------------------------------------------
 
     def begin_first_try(self, free: list[Free], *, is_delayed: bool) -> None:
-        """Start the tool of a call that this caller has opened. `is_delayed`: the try needs an entry for its lease."""
+        """Start the tool of a call that this caller opened. A delayed start must record its lease explicitly."""
         self._has_started = True
         self._spawn_try(self._first_try(free, is_delayed=is_delayed), self._prerequisites.waiting.hand_over_slot())
 
     async def join(self) -> Outcome:
-        """Wait for a call that another request has opened.
+        """Wait for a call that another request opened.
 
-        If the call only stands for an equal one, this closes it, because its opener may have died before it could.
+        If the call is just a duplicate of an earlier one, close it here, in case its opener died before doing so.
         """
         self._prerequisites.waiting.free_slot()
         self._may_try &= self._has_logged_arguments
@@ -108,32 +114,32 @@ class RetryLoop:
         return await self.wait(known(await self._history.ask(asked, calls.answer_timeout_ms)))
 
     def stop_trying(self) -> None:
-        """The caller is cancelled. The call goes on, but gets no further try from here."""
+        """Start no more attempts, because the caller was cancelled. The call itself continues."""
         self._may_try = False
         self.run.has_lost_caller = True
 
     def stop_waiting(self) -> None:
-        """End the wait now, as `max_timeout` does."""
+        """Stop waiting now, as if `max_timeout` had expired."""
         self._unpaused_until_s = -math.inf
         self._wake()
 
     def can_wait_ms(self, delay_ms: int) -> bool:
-        """Whether this caller would still begin a try after this delay."""
+        """Whether this caller would still start an attempt after this delay."""
         return self._may_try and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self._until_s)
 
     async def wait_for_slot(self) -> bool:
-        """Wait until this caller's running try has a thread again. Returns False if the caller's time ends first."""
+        """Wait until the running attempt has a thread again. Return False if the caller times out first."""
         slot = self._services.request_slot(self._request, is_retry=True)
         self.run.occupy(slot)
         return slot is None or await slot.wait(max(self._until_s - self._loop.time(), 0))
 
     async def may_try_now(self) -> bool:
-        """Whether this caller's running try may repeat its tool."""
+        """Whether the running attempt may execute the tool again."""
         is_wanted = self._may_try and not self._is_cancelled and self.run.cancelling is None and not self.run.is_over
         return is_wanted and self._loop.time() < self._until_s and await self._prerequisites.may_try_again(self.run)
 
     async def wait(self, state: Standing) -> Outcome:
-        """Follow the call from `state` on. Returns its end, or its state when this caller can do no more."""
+        """Return the call's final outcome, or its current state once this caller can do nothing more."""
         try:
             return await self._follow(state)
         finally:
@@ -147,7 +153,8 @@ class RetryLoop:
                 self.run.is_closed = True
                 return state
             if isinstance(state, Permit) and self._has_own_try_in_time:
-                state = await self._after_pause(state, self.run.deadline_s)  # there is no doubt yet
+                # Nothing has gone wrong yet, so just wait for the attempt.
+                state = await self._after_pause(state, self.run.deadline_s)
                 continue
             doubt = await self._read_doubt(state)
             action, until_ms = rules.next_step(self._call.options, doubt)
@@ -168,52 +175,53 @@ class RetryLoop:
                     self._free_next_slot()
                 state = await self._after_pause(state, self._on_loop_clock_s(until_ms))
 
-    # ---- what is known ----------------------------------------------------------------------------------------------
+    # ---- call state --------------------------------------------------------------------------------------------------
 
     @property
     def _until_s(self) -> float:
-        """The end of this caller's wait, on the event loop's clock."""
+        """When this caller stops waiting. Time during which the run was paused does not count."""
         return self._unpaused_until_s + self.run.paused_s
 
     @property
     def _has_logged_arguments(self) -> bool:
-        """A key also joins a caller with other arguments. Its try would have an effect that the undo does not know."""
+        """Whether this caller's arguments match the logged ones.
+
+        A caller with the same key but other arguments must not retry, because the undo would not cover its effect.
+        """
         target = self.run.tool.target
         return target(self._request.arguments) == target(self._opening.arguments or b"")
 
     @property
     def _has_own_try(self) -> bool:
-        """Whether a try that this caller has begun still runs."""
         return self.run.task is not None and not self.run.task.done()
 
     @property
     def _has_own_try_in_time(self) -> bool:
-        """Whether a try of this caller runs, and neither its deadline nor the end of the wait has come."""
+        """Whether this caller's attempt is running, within both its own deadline and the caller's."""
         return self._has_own_try and not self.run.is_late and self._loop.time() < self._until_s
 
     def _has_outdated_alarm(self, state: Standing) -> bool:
-        """Whether the call is escalated only until a replica closes it, as after a time in which no replica ran."""
+        """Whether the call is escalated but will close automatically, as happens after all replicas were down."""
         return isinstance(state, Escalated) and rules.will_be_closed(self._call.options, self._reading.tries.ending)
 
     def _on_loop_clock_s(self, at_ms: int | None) -> float:
-        """The moment just after a time of the log's clock. None is never."""
+        """Convert a log timestamp to event loop time, adding 1 ms so as not to wake early. None means never."""
         if at_ms is None:
             return math.inf
         return self._loop.time() + (at_ms - self._call.calls.now_ms() + 1) / 1000
 
     async def _after_news(self, state: Standing) -> Standing:
-        """The state after the decisions that have come."""
         while (committed := next_now(self._history)) is not None:
             state = await self._after_decision(state, committed)
         return state
 
     async def _after_pause(self, state: Standing, until_s: float) -> Standing:
-        """Wait for a decision, for the end of a try in this process, or until this time of the event loop's clock."""
+        """Wait for a decision, for a local attempt to finish, or until `until_s`. Return the call's state."""
         committed = await self._unless_woken(self._history.next(), min(until_s, self._until_s))
         return state if committed is None else await self._after_decision(state, committed)
 
     async def _after_decision(self, state: Standing, committed: CommittedDecision) -> Standing:
-        """The call's state after a decision. Notes whether that cancels the call, or brings a late answer."""
+        """Return the state after a decision, and record whether it cancels the call or carries a late result."""
         decision = committed.decision
         if decision.incarnation != self._call.ref.incarnation or decision.is_question:
             return state
@@ -222,13 +230,14 @@ class RetryLoop:
         return known(await self._history.standing(committed))
 
     async def _read_doubt(self, state: Standing) -> Doubt:
-        """Gather the facts for `rules.next_step`. The log is not asked while the call is open and its own try runs."""
+        """Load the inputs for `rules.next_step`. Skip the log while the call is open and our attempt is running."""
         unfinished, call_id = self._services.unfinished, self.run.call_id
         was_running = unfinished.is_tool_running(call_id)
         if not (self._has_own_try and isinstance(state, Permit)):
             await self._read_ledgers()
         if was_running and not unfinished.is_tool_running(call_id):
-            await self._read_ledgers()  # the first reading may lack the end of that try
+            # The attempt finished during the first read, which may therefore be stale.
+            await self._read_ledgers()
         is_outer_over = self.run.outer is not None and self.run.outer.is_over
         has_lost_resources = isinstance(state, Escalated) and self._call.has_resources
         doubt = Doubt(
@@ -248,7 +257,7 @@ class RetryLoop:
         return self._lookups.added_to(doubt)
 
     async def _read_ledgers(self) -> None:
-        """Read the call's start and its tries. If the call was cancelled, first record that its finishing has ended."""
+        """Refresh the call's start entry and attempt state. If it was cancelled, record that outcome first."""
         unfinished = self._services.unfinished.calls.get(self.run.call_id)
         if self._is_cancelled or (unfinished is not None and unfinished.is_cancelled):
             await self._call.ledger.end(Ending.TAKEN_BACK)
@@ -258,10 +267,10 @@ class RetryLoop:
             self._before = None if start is None else start.before
         self._reading = await self._call.ledger.read()
 
-    # ---- waits that the end of a try interrupts ---------------------------------------------------------------------
+    # ---- interruptible waits -----------------------------------------------------------------------------------------
 
     async def _unless_woken(self, work: Coroutine[Any, Any, Any], until_s: float) -> Any:
-        """The result of `work`. None if `until_s` comes first, or the end of a try in this process."""
+        """Return the coroutine's result, or None if `until_s` passes or a local attempt finishes first."""
         running = self._services.unfinished.runs.get(self.run.call_id)
         task = None if running is None or not running.is_at_work else running.task
         if task is not None:
@@ -277,16 +286,17 @@ class RetryLoop:
                 task.remove_done_callback(self._wake)
 
     def _wake(self, _: object = None) -> None:
-        """End the present wait now. As the callback of a task it gets that task, which it ignores."""
+        """Interrupt the current wait. The unused argument lets this serve as a done callback."""
         if self._pause is not None and not self._pause.expired():
             self._pause.reschedule(self._loop.time())
 
-    # ---- the steps --------------------------------------------------------------------------------------------------
+    # ---- actions -----------------------------------------------------------------------------------------------------
 
     async def _look(self) -> None:
-        """Ask the tool's `lookup` once, and send the answer or the refusal that it finds."""
+        """Run the tool's `lookup` once, and report the result or definite failure that it finds."""
         calm_in_s = self.run.deadline_s + self._call.tool.settle_ms / 1000 - self._loop.time()
-        if self._has_own_try and calm_in_s > 0:  # a running try is looked up only if it takes unusually long
+        # Look up a running attempt only once it has exceeded `timeout + settle`.
+        if self._has_own_try and calm_in_s > 0:
             self._lookups.begin_at(self._call.calls.now_ms() + math.ceil(calm_in_s * 1000))
             return
         running = self._running_call(self._reading.tries.begun)
@@ -303,10 +313,10 @@ class RetryLoop:
                 await self._call.send_answer(answer, FinishedBy.LOOKUP)
 
     async def _begin_try(self, *, is_retry: bool) -> None:
-        """Start another try, if this caller gets a slot and then its lease.
+        """Acquire a slot and the lease, then start another attempt.
 
-        A rollback of the call, or a later call in the way, forbids it. Without a free slot, the caller queues for one
-        and follows the call meanwhile. So the rules decide anew after the wait.
+        A rollback or a conflicting later call prevents it. If no slot is free, queue for one and return, so that the
+        loop re-evaluates the rules once the slot is granted.
         """
         slot = self._next_slot = self._next_slot or self._services.request_slot(self._request, is_retry=True)
         if slot is not None and not slot.is_held:
@@ -333,7 +343,6 @@ class RetryLoop:
             self._next_slot = None
 
     async def _fenced(self, state: Standing) -> Outcome:
-        """Fence the call if it is open. Returns its state."""
         calls, history = self._call.calls, self._history
         now_ms = calls.connection.now_ms()
         is_taken_back = self._reading.tries.ending is Ending.TAKEN_BACK
@@ -348,10 +357,9 @@ class RetryLoop:
         assert not isinstance(state, Permit), "an event of the live epoch has ended it"
         return state
 
-    # ---- tries ------------------------------------------------------------------------------------------------------
+    # ---- attempts ----------------------------------------------------------------------------------------------------
 
     def _spawn_try(self, attempt: Coroutine[Any, Any, None], slot: Slot | None) -> None:
-        """Run a try in a task of its own."""
 
         async def in_slot() -> None:
             try:
@@ -364,7 +372,7 @@ class RetryLoop:
         self._services.unfinished.note_try(self.run)
 
     async def _first_try(self, free: list[Free], *, is_delayed: bool) -> None:
-        """Store what the tool needs before its start, and run it for the first time. A delayed start needs a lease."""
+        """Store the prerequisites, such as resource claims, and run the tool for the first time."""
         if is_delayed and not await Lease(self._call.calls, self._call.ledger, self.run).take_first():
             self.run.apply(RunEvent.GIVEN_UP)
             return
@@ -376,7 +384,7 @@ class RetryLoop:
             await self._try(1, is_retry=False)
 
     async def _try(self, number: int, *, is_retry: bool) -> None:
-        """Run the tool once as the try `number`. Then set the times for the next lookup and the next try."""
+        """Run one attempt, then schedule the next lookup and retry."""
         running = self._running_call(number)
         attempt = Attempt(
             self._services,
@@ -398,10 +406,7 @@ class RetryLoop:
             self.stop_waiting()
 
     def _running_call(self, number: int) -> RunningCall:
-        """The argument of the tool for the try with this number.
-
-        All tries have epoch 1 and the same idempotency key.
-        """
+        """Build the argument for the tool. All attempts share epoch 1 and one idempotency key."""
         opening, ref = self._opening, self._call.ref
         key = opening.idempotency_key or str(ref)
         token = FenceToken(ref.incarnation, 1)
@@ -412,7 +417,7 @@ class RetryLoop:
 
 
 def _as_under_way(state: Outcome) -> Outcome:
-    """A fenced finishing call as UnderWay, because nothing is being undone. Any other state stays as it is."""
+    """Convert Compensating to UnderWay: the call is fenced, but it is being reconciled rather than undone."""
     if isinstance(state, Compensating):
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
     return state

@@ -1,14 +1,15 @@
-"""What a finishing call does after the verdict on an attempt that has raised. Nothing here reads a clock or the log.
+"""Pure rules for what an `in_doubt="finish"` call does after an attempt raises an error.
 
-1. An attempt without an effect ends the call. If the backend names a time for another request, and the caller waits
-   that long, the tool is repeated then.
-2. An undeclared refusal ends the finishing. So does an error that every attempt would get, such as the failure of an
-   inner call that has failed for good. The call is undone, found absent or escalated.
-3. A 404 to a read is no refusal until `settle` has passed, because the read may lag behind the tool's write. Meanwhile
-   `lookup` is polled. Without one, an idempotent tool is repeated.
-4. The refusal of a retry says nothing about the earlier attempt. Only `lookup` can still help.
-5. After `max_attempts` the caller leaves, as at `max_timeout`.
-6. Any other error leaves the call in doubt.
+1. If the attempt certainly had no effect (NO_EFFECT), the call fails. After a rate limit, the tool is repeated instead
+   if the caller can wait for `Retry-After`.
+2. If the backend rejected a request but the tool did not declare that it had no effect (REFUSED), forward recovery is
+   abandoned. The same goes for a permanent error, such as a nested call that can never succeed. The call is then
+   undone, found to have no effect, or escalated.
+3. A 404 on a read does not count as a refusal until `settle` has passed, because the read may lag behind the tool's
+   write. Meanwhile the tool's `lookup` is polled. An idempotent tool without a lookup is repeated.
+4. A refused retry says nothing about the earlier attempt, so only `lookup` can still help.
+5. After `max_attempts` the caller stops waiting, as it does at `max_timeout`.
+6. Any other error leaves the outcome unknown, and recovery continues.
 """
 
 from enum import Enum, auto
@@ -18,13 +19,11 @@ from epochfence.clients.attempt_verdict import AttemptVerdict
 
 
 class FailedAttempt(NamedTuple):
-    """The facts about an attempt that has raised."""
-
     verdict: AttemptVerdict
     is_retry: bool
     """An earlier attempt may have an effect."""
     is_last: bool
-    """`max_attempts` allows no other."""
+    """`max_attempts` has been reached."""
     can_wait_out_rate_limit: bool
     can_wait_out_lag: bool
     is_dead_end: bool
@@ -35,20 +34,19 @@ class Reaction(Enum):
     """What the caller does next."""
 
     FAIL = auto()
-    """End the call without an effect."""
+    """Fail the call as having had no effect."""
     REPEAT = auto()
     """Wait, and run the tool again under the same lease."""
     DROP = auto()
-    """End the finishing."""
+    """Stop forward recovery."""
     LOOK_ONLY = auto()
-    """Wait on, but begin no further try."""
+    """Keep waiting and running lookups, but start no more attempts."""
     LEAVE = auto()
-    """Stop waiting. The call stays in doubt."""
+    """Return to the caller with the outcome still unknown."""
     GO_ON = auto()
 
 
 def reaction_to(failed: FailedAttempt, *, has_lookup: bool) -> Reaction:
-    """Apply the rules of this module."""
     if failed.verdict is AttemptVerdict.NO_EFFECT:
         return Reaction.REPEAT if failed.can_wait_out_rate_limit and not failed.is_last else Reaction.FAIL
     is_refused = failed.verdict is AttemptVerdict.REFUSED

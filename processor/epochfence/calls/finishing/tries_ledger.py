@@ -1,4 +1,8 @@
-"""Reads and changes the ledger of a call's tries. `rules` has the transitions."""
+"""Stores the state of a call's attempts in a ledger (an append-only list in the log) that all replicas share.
+
+Each entry holds the complete state and is appended with an expected entry count, so every write is a compare-and-set.
+The state transitions are in `rules`.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -11,23 +15,23 @@ from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.tries import FIRST_LEASE, Ending, Tries, tries
 
 START_DELAY_MS = 1_000
-"""The first try has a lease without an entry, if it starts within this time after its ToolCall was sent."""
+"""A first attempt that starts within this time of its ToolCall has an implicit lease and writes no entry."""
 
 
 class Reading(NamedTuple):
-    """The state of the tries, and the number of entries that the ledger had."""
+    """The attempt state, with the entry count that serves as its version."""
 
     tries: Tries
     entries: int
 
 
 def first_try(opened_ms: int, timeout_ms: int) -> Tries:
-    """The state of a call whose ledger has no entry."""
+    """Return the state implied by an empty ledger: the first attempt holds the lease."""
     return Tries(runs_until_ms=opened_ms + START_DELAY_MS + timeout_ms)
 
 
 async def stored_ending(calls: CallLog, call: CallRef) -> Ending | None:
-    """The ending of a finishing call, or None while it is in doubt."""
+    """Read the final outcome of a call's attempts, or None if it is still undecided."""
     stored = await calls.ledger(tries(call)).read_newest()
     if stored is None:
         return None
@@ -35,39 +39,40 @@ async def stored_ending(calls: CallLog, call: CallRef) -> Ending | None:
 
 
 class TriesLedger:
-    """The ledger of one call. `first` is its state while it has no entry. Its methods raise ClusterError."""
+    """The attempt ledger of one call. `initial` is its state while empty. Methods can raise ClusterError."""
 
     def __init__(self, calls: CallLog, call: CallRef, first: Tries, *, finishes: bool = True) -> None:
         self._calls = calls
         self._call = call
         self.first = first
         self.finishes = finishes
-        """False for a call that is undone in doubt. It also runs on a log without ledgers, with one try."""
+        """Whether the tool has `in_doubt="finish"`. Other tools get one attempt if the log has no ledger support."""
 
     @property
     def _ledger(self) -> TypedLedger[Tries]:
         return self._calls.ledger(tries(self._call))
 
     async def read(self) -> Reading:
-        """Ask the log for the state."""
         newest = await self._ledger.newest(await self._ledger.head())
         if newest is None:
             return Reading(self.first, 0)
+        # A writer that did not know the timeout stores this placeholder for the implicit first lease.
         if newest.entry.runs_until_ms == FIRST_LEASE:
             return Reading(replace(newest.entry, runs_until_ms=self.first.runs_until_ms), newest.number)
         return Reading(newest.entry, newest.number)
 
     async def replace(self, reading: Reading, changed: Tries) -> bool:
-        """Store a state that was decided from `reading`. Returns False if the ledger now has another state."""
+        """Store `updated` if the ledger has not changed since `snapshot`. Return whether it was stored."""
         stored = changed
         if self.finishes and not reading.entries and not await bar_older_replicas(self._calls, self._call):
+            # A 0.3.0 replica has already started the undo, so the call can no longer be completed.
             stored = replace(reading.tries, ending=Ending.TAKEN_BACK)
         keep_ms = KEEP_WHILE_UNDONE_MS if self.finishes else self._calls.keep_for_open_work_ms
         head = await self._ledger.append(stored, expect=reading.entries, keep_ms=keep_ms)
         return head is not None and head.accepted and stored == changed
 
     async def change(self, transition: Callable[[Tries], Tries]) -> Tries:
-        """Apply a transition to the newest state, whatever that is. Returns the state after it."""
+        """Apply `transition` to the latest state, retrying on conflict, and return the new state."""
         while True:
             reading = await self.read()
             changed = transition(reading.tries)
@@ -77,5 +82,5 @@ class TriesLedger:
                 return changed
 
     async def end(self, ending: Ending) -> Tries:
-        """Ask for an ending. Returns the state with the ending that counts."""
+        """Propose a final outcome and return the resulting state, in which an earlier outcome may have won."""
         return await self.change(lambda state: rules.end(state, ending))

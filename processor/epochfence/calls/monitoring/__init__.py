@@ -1,1 +1,1 @@
-"""What a fence shows to the people on call: its health, its log lines and the figures for its metrics."""
+"""Health checks, log messages and metrics for a running `Fence`."""

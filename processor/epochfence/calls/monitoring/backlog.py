@@ -1,6 +1,6 @@
-"""The calls of an agent that are in doubt, being undone or escalated, and the log line for each change of them.
+"""Tracks an agent's calls that are in doubt, being undone or escalated, and describes each state change.
 
-It follows from the decisions alone, so it is the same in every replica.
+The backlog is derived only from the processor's decisions, so it is the same in every replica.
 """
 
 from collections.abc import Iterable
@@ -16,7 +16,7 @@ from epochfence.protocol.vocabulary import EventType, Status
 
 
 class Change(NamedTuple):
-    """A decision's news about a call."""
+    """A log message about a call's state change."""
 
     message: str
     is_trouble: bool = False
@@ -24,22 +24,22 @@ class Change(NamedTuple):
 
 
 class Backlog:
-    """Give `take` the decisions in their order, before `unfinished` gets them."""
+    """Pass each decision to `apply` in log order, before `open_calls` receives it."""
 
     def __init__(self, unfinished: OpenCalls) -> None:
         self._unfinished = unfinished
         self._calls: dict[str, CallView] = {}
 
     def in_state(self, state: State) -> list[CallView]:
-        """The calls in this state. Any thread may ask."""
+        """Return the calls in this state. Thread-safe."""
         return [call for call in self._calls.copy().values() if call.state is state]
 
     def add(self, calls: Iterable[CallView]) -> None:
-        """Add calls whose decisions `take` has not got."""
+        """Add calls whose decisions were not passed to `apply`."""
         self._calls.update({call.call_id: call for call in calls})
 
     def take(self, decision: Decision) -> Change | None:
-        """Take the next decision, and return its news."""
+        """Apply the next decision and return the change to log, if any."""
         if decision.status is None or decision.status is Status.INFLIGHT or decision.is_question:
             return None
         call = self._calls.get(decision.call_id)
@@ -59,9 +59,10 @@ class Backlog:
         return None
 
     def _new_call(self, decision: Decision) -> CallView | None:
-        """The view for a call's first decision off the usual path.
+        """Create a view for a call that has just left the happy path, or return None if it is not tracked.
 
-        A transaction or rollback counts by its calls, until it is escalated: then `audit find` lists it too.
+        A block (a transaction or rollback) is represented by its calls. It is tracked itself only once it is escalated,
+        which matches `audit find`.
         """
         state = state_after(decision)
         if state is None or (not state.is_open and finished_by(decision) is None):
@@ -76,7 +77,7 @@ class Backlog:
 
 
 def _change_to(call: CallView, decision: Decision) -> Change | None:
-    """The news of a call that has entered its state. `Attention` logs an escalation."""
+    """Describe the state that a call has just entered. Escalations are logged by the alerting code instead."""
     if call.state is State.RUNNING:
         return Change("a call is in doubt", is_trouble=True, why=call.given_up_why)
     if call.state is State.BEING_UNDONE:

@@ -1,4 +1,4 @@
-"""Finds out whether the log answers, also while no call is made. It writes nothing to the log."""
+"""A read-only health probe that checks whether the log is reachable, even while no calls are being made."""
 
 import asyncio
 import time
@@ -17,9 +17,9 @@ _NO_ANSWER = "the log does not answer, or this process lags behind it"
 
 
 class LogProbe:
-    """Reads a file or a cluster to its end at intervals. Any thread may read the properties.
+    """Periodically catches up with a file or Kafka log. The properties are thread-safe.
 
-    Other connections are not probed, because a timer would keep a test in virtual time from noticing that it hangs.
+    Other connections are not probed, because a periodic timer would hide deadlocks in virtual-time tests.
     """
 
     def __init__(self, connection: Connection, until_current: Callable[[], Awaitable[None]]) -> None:
@@ -30,12 +30,12 @@ class LogProbe:
 
     @property
     def age_s(self) -> float:
-        """The time since all decisions were last known to be read. At first, the time since the opening."""
+        """Seconds since this process was last known to have read all decisions, or since the probe was created."""
         return time.monotonic() - self._current_at_s if isinstance(self._connection, LogConnection) else 0.0
 
     @property
     def problem(self) -> str | None:
-        """Why a call would not get through now, or None."""
+        """Why a call would currently fail to reach the log, or None."""
         reason = self._outage.reason
         if reason is None and self.age_s > _STALE_S:
             return f"the log was last checked {self.age_s:.0f} s ago: the fence's event loop may be blocked"
@@ -54,7 +54,7 @@ class LogProbe:
                 await end_tasks([probing])
 
     def close(self) -> None:
-        """Withdraw the last result, because the connection may serve others on."""
+        """Clear this probe's status, because the connection may be shared and outlive it."""
         self._outage.forget(self)
 
     async def _probe(self, connection: LogConnection) -> None:
@@ -67,5 +67,6 @@ class LogProbe:
         except EpochfenceError as error:
             self._outage.note_failure(self, str(error))
         else:
-            if time.monotonic() - began_s < _ANSWER_S:  # a slower answer is out of date
+            # A slow response is too stale to prove that the log is healthy now.
+            if time.monotonic() - began_s < _ANSWER_S:
                 self._outage.note_success(self)

@@ -1,4 +1,7 @@
-"""Measures a request: what its caller got, and the time outside of its tool. Without a recorder nothing is measured."""
+"""Measures each request's outcome and overhead (time spent outside the tool) for metrics.
+
+Nothing is measured unless a callback is registered in `RECORDERS`.
+"""
 
 import time
 from collections.abc import Awaitable, Callable
@@ -21,7 +24,7 @@ _NAMES = {
 
 
 class Measurement(NamedTuple):
-    """The end of a request. It has an overhead only if its tool ran once and has answered the caller."""
+    """A completed request. `overhead_s` is set only if the tool ran once and the caller got its result."""
 
     agent: str
     tool: str
@@ -42,7 +45,6 @@ class Stopwatch:
         self._in_tool_s: float | None = None
 
     async def execute(self, running: RunningCall) -> bytes:
-        """Run the tool."""
         self._attempts += 1
         began_s = time.perf_counter()
         answer = await self._execute(running)
@@ -50,7 +52,7 @@ class Stopwatch:
         return answer
 
     def record(self, agent: str, tool: str, call: Call, outcome: Outcome | None) -> None:
-        """Give the recorders the end of the request. `outcome` is None if it has raised."""
+        """Send the measurement to all recorders. `outcome` is None if the request raised an exception."""
         name = "cancelled" if call.is_cancelled else _name_of(outcome)
         overhead_s = None
         if name == "done" and self._attempts == 1 and self._in_tool_s is not None:

@@ -1,4 +1,7 @@
-"""Observes the calls of a fence through the decisions that its recovery reads. It changes no call."""
+"""Reports a `Fence`'s health and logs the state changes of its calls.
+
+The monitor is read-only. It observes the decisions that the fence's `CallRecovery` already consumes.
+"""
 
 import asyncio
 from collections import Counter
@@ -25,16 +28,16 @@ _IDS_IN_A_LINE = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Health:
-    """The answer of `Fence.health`. Times are in seconds."""
+    """The result of `Fence.health`. Times are in seconds."""
 
     ready: bool
     """Whether the fence has read the log, and calls can start as far as it knows."""
     reason: str | None
-    """Why they cannot, or None."""
+    """Why the fence is not ready, or None."""
     log_age: float
-    """The time since the fence last knew that it had read the whole log. 0 unless the log is a file or a cluster."""
+    """Time since the fence was last known to be caught up with the log. 0 unless the log is a file or a cluster."""
     running_calls: int
-    """The calls that wait or run in this process, including given-up calls whose tools have not returned."""
+    """Calls waiting or running in this process, including aborted calls whose tools have not returned."""
     pending_undos: int
     """The calls that are being undone and are not escalated, in all replicas of the agent."""
     escalated_calls: int
@@ -42,7 +45,7 @@ class Health:
 
 
 class Monitor:
-    """The monitor of one fence. `agent` begins the names of its tools in the log."""
+    """Monitors one fence. `agent` is the prefix of its tool names in the log."""
 
     def __init__(self, calls: Calls, agent: str) -> None:
         self.backlog = Backlog(calls.unfinished)
@@ -52,11 +55,11 @@ class Monitor:
         self._probe = LogProbe(calls.log.connection, self._recovery.compensator.until_current)
         self._closing_reason: str | None = None
         self._changed_since_start: set[str] | None = None
-        """The calls whose state this start has read, until the earlier escalations are loaded."""
+        """Ids of calls with a state change read since startup. Only tracked while earlier escalations are loading."""
 
     @asynccontextmanager
     async def running(self, *, has_journal: bool) -> AsyncIterator[None]:
-        """Observe the fence. Enter this before its recovery reads a decision, and leave it before the core closes."""
+        """Start monitoring. Enter before recovery reads its first decision, and exit before the runtime closes."""
         self._recovery.observers.append(self._take)
         tasks = [asyncio.create_task(self._probe.run())]
         if has_journal:
@@ -73,7 +76,7 @@ class Monitor:
             await end_tasks(tasks)
 
     def health(self) -> Health:
-        """The present health. Any thread may ask."""
+        """Return the current health. Thread-safe."""
         reason = self._closing_reason or self._probe.problem
         if reason is None and not self._knows_earlier_calls:
             reason = "the fence has not read the log yet"
@@ -87,14 +90,12 @@ class Monitor:
         )
 
     def calls_in_state(self, state: State) -> list[CallView]:
-        """The agent's calls in this state. There are none until the log is read, because the backlog shows the past."""
+        """Return the agent's calls in this state. Empty during the initial catch-up, when the backlog is outdated."""
         return self.backlog.in_state(state) if self._recovery.has_read_the_log.is_set() else []
 
     @property
     def _knows_earlier_calls(self) -> bool:
         return self._recovery.has_read_the_log.is_set() and self._changed_since_start is None
-
-    # ---- decisions --------------------------------------------------------------------------------------------------
 
     def _take(self, decision: Decision) -> None:
         if self._changed_since_start is not None and state_after(decision) is not None:
@@ -102,19 +103,20 @@ class Monitor:
         change = self.backlog.take(decision)
         if change is None:
             return
+        # Do not log the historical decisions that are replayed at startup.
         is_news = self._recovery.has_read_the_log.is_set() or decision.call_id in self._calls.unfinished.runs
         if is_news:
             self._log(change, decision)
 
     def _log(self, change: Change, decision: Decision) -> None:
-        """Every replica reads the decision, so only the one that looks after the call warns."""
+        """Log a change. Every replica sees it, so only the one responsible for the call logs it as a warning."""
         is_warning = change.is_trouble and self._recovery.is_made_here(decision.call_id)
         write = log.warning if is_warning else log.info
         details = {} if change.why is None else {"why": change.why}
         write(change.message, tool=decision.tool, call_id=_id_for_users(decision.call_id), **details)
 
     async def _load_earlier_escalations(self, changed_since_start: set[str]) -> None:
-        """A journal lets the reading begin behind the escalated calls whose alerts were sent. They still count."""
+        """Load the escalated calls that were skipped at startup because the journal shows their alerts as sent."""
         try:
             await self._recovery.has_read_the_log.wait()
             if self._recovery.compensator.has_skipped:
@@ -139,20 +141,16 @@ class Monitor:
                 break
         return backlog
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
-
     def note_close_timeout(self) -> None:
-        """Log the work that the fence abandons."""
         log.warning(
             "close_timeout is over: open work is left to another replica or the next start", **self._open_work()
         )
 
     def note_closed(self) -> None:
-        """The fence has closed."""
         self._closing_reason = "the fence is closed"
 
     def _open_work(self) -> dict[str, object]:
-        """The fields of a log line: the number of calls of each tool, and the first ids."""
+        """Return log fields with the number of open calls per tool and a sample of their ids."""
         running = self._calls.running()
         undos = [(call.tool, call.call_id) for call in self.backlog.in_state(State.BEING_UNDONE)]
         call_ids = {_id_for_users(call_id) for _, call_id in (*running, *undos) if call_id}
@@ -165,5 +163,5 @@ class Monitor:
 
 
 def _id_for_users(call_id: str) -> str:
-    """Users know the undo of a success by the id of that success."""
+    """Map an undo call's id to that of the call it undoes, which is the id that users know."""
     return undone_by(call_id, {}) or call_id

@@ -1,15 +1,16 @@
-"""Rolls calls back: one call, the inner calls of a call, or the calls of a conversation.
+"""Rolls back a single call, the calls nested in a parent call, or the calls of a conversation.
 
-| file | its job |
-|---|---|
-| `plan.py` | the rules, as a pure function from facts to steps |
-| `fact_loading.py` | reads the facts and writes the releases that a plan asks for. A preview writes nothing |
-| `execution.py` | undoes the steps of a plan, newest first |
-| `holding.py` | the requests to the ledger of a keyed call's holds |
-| `retention.py` | keeps what open work needs beyond `retention_ms` |
-| `rollbacks.py` | makes a rollback durable, and chooses its calls |
-| `reports.py` | the reasons, and the words for them |
-| `by_an_operator.py` | `epochfence undo`, which has no tools and watches an agent |
+If a conversation called `book_flight` and then `book_hotel`, its rollback undoes the hotel and then the flight. The
+request is stored in the log first, so any replica can complete it after a crash.
+
+- `rollbacks`: selects a conversation's calls and stores the request.
+- `plan`: pure rules for which calls are undone, and in which order.
+- `plan_loader`: performs the log reads and writes that planning needs.
+- `execution`: undoes the planned calls, newest first.
+- `holding`: reference counting for calls that are shared through a key.
+- `retention`: keeps calls reachable beyond `retention_ms` while a rollback needs them.
+- `reports`: the result types.
+- `operator_rollback`: the implementation of `epochfence undo`.
 """
 
 from epochfence.calls.rollback.execution import InnerCalls, RollbackExecutor, Success

@@ -1,4 +1,11 @@
-"""An operator's undo or rollback. This process has no tools: it stores the request, and watches the agent do it."""
+"""Implements `epochfence undo`: previews a rollback, submits it, and reports its progress.
+
+The CLI process does not have the tools' undo functions. It stores the request in the log and watches while a running
+agent or proxy carries it out.
+
+A *keyed* call can be shared by several parent calls, each of which *holds* it. A rollback undoes it only with its last
+holder.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Collection
@@ -33,12 +40,10 @@ from epochfence.protocol.conventions.ledgers import CallRequested
 from epochfence.protocol.conventions.relations import is_undo, undo_id
 
 _SILENCE_S = 10.0
-"""Without a sign of an undo for this long, no process has the tool."""
+"""If no undo starts within this time, assume that no running process has the tool."""
 
 
 class Progress(StrEnum):
-    """How the undo of a call stands."""
-
     TO_UNDO = "to undo"
     UNDONE = "undone"
     BEING_UNDONE = "being undone"
@@ -49,7 +54,7 @@ class Progress(StrEnum):
 
 TO_UNDO, UNDONE, CANNOT, NEEDS_A_PERSON = Progress.TO_UNDO, Progress.UNDONE, Progress.CANNOT, Progress.NEEDS_A_PERSON
 UNFINISHED = (Progress.WAITS, Progress.BEING_UNDONE, Progress.NEEDS_A_PERSON)
-"""The states of a call whose undo is asked for, and holds up the earlier calls."""
+"""States in which an undo has been requested and still blocks the undos of older calls."""
 
 NO_PROCESS = "no process has begun the undo. It is on record for the next agent or proxy that starts"
 LEFT_OUT = "the rollback has left it out. Its agent may lack the tool. Try `epochfence undo` with its call_id"
@@ -59,7 +64,7 @@ _THE_REST_GOES = "The rest is undone, and then it needs a person"
 
 
 class Line(NamedTuple):
-    """A call, how its undo stands, and the reason if it is not undone."""
+    """One line of the command's output. The field names are also its JSON keys."""
 
     call_id: str
     tool: str
@@ -69,16 +74,15 @@ class Line(NamedTuple):
 
 
 class _Outlook(Enum):
-    """The outlook of a step of the plan, as the log shows it now."""
+    """What is expected to happen to a planned step, given the current state of the log."""
 
     GOES = auto()
     UNDONE = auto()
     STAYS = auto()
-    """The effect stays, because of the obstacle in its row."""
     BEING_UNDONE = auto()
     FAILS = auto()
     NEEDS_CLOSING = auto()
-    """A call without an undo that was given up."""
+    """An aborted call without an undo, which only `epochfence resolve` can close."""
     RESOURCE_CHANGED = auto()
     INNER_CALL_STAYS = auto()
     WAITS = auto()
@@ -100,7 +104,7 @@ _WORDS = {
 
 
 class _StepOutlook(NamedTuple):
-    """A step with its outlook. `undo` is the state of the compensation that undoes the call, if there is one."""
+    """A planned step and its forecast. `undo` is the state of the call's compensation, if there is one."""
 
     step: UndoStep
     outlook: _Outlook
@@ -109,11 +113,10 @@ class _StepOutlook(NamedTuple):
 
     @property
     def is_held(self) -> bool:
-        """Whether the call stays because another call or transaction holds it."""
         return self.obstacle is not None and self.obstacle.reason is WhyNotUndone.HELD
 
     def line(self, state: Progress | None = None, reason: str = "") -> Line:
-        """The line with these words, or else with those for the outlook."""
+        """Build the output line. `state` and `reason` default to those of the forecast."""
         if state is None:
             state, reason = _WORDS.get(self.outlook, (CANNOT, str(self.obstacle)))
             if self.is_held:
@@ -125,7 +128,7 @@ class _StepOutlook(NamedTuple):
 
 
 class OperatorRollback:
-    """Choose the calls with `choose_call` or `choose_conversation`. Then `lines` shows them, and `apply` acts."""
+    """Usage: call `select_call` or `select_conversation`, then `preview`, then `apply`."""
 
     def __init__(self, calls: CallLog) -> None:
         self._calls = calls
@@ -137,19 +140,19 @@ class OperatorRollback:
         """The rows of the preview, by call_id."""
 
     def _act_for(self, agent: str) -> None:
-        """Roll calls back from now on as the agent whose tools begin with this prefix."""
+        """Act on behalf of the agent whose tool names have this prefix."""
         unfinished = OpenCalls({})
         self._rollback = RollbackExecutor(self._calls, agent, unfinished, lambda tool: True)
         self._rollbacks = Rollbacks(self._calls, agent, unfinished, self._rollback)
 
     async def choose_call(self, call_id: str) -> None:
-        """Choose one call. Its inner calls are undone with it."""
+        """Select one call, including its nested calls."""
         if is_undo(call_id):
             raise UsageError(f"{call_id!r} is itself the undo of a call. `epochfence resolve` tries it again")
         self._scope = Scope(ScopeKind.ONE_CALL, listed=[Listed(await self._rollback.newest_run(call_id))])
 
     async def choose_conversation(self, conversation: str, after: str | None, agent: str | None) -> None:
-        """Choose the calls of a conversation. `agent` is needed if several agents have one of this name."""
+        """Select a conversation's calls. `agent` is required if several agents use this conversation id."""
         ledger = self._calls.ledger(ledgers.conversation(conversation))
         entries = await ledger.entries(await ledger.require_head("a rollback"))
         agents = {numbered.entry.agent for numbered in entries if isinstance(numbered.entry, CallRequested)}
@@ -161,19 +164,19 @@ class OperatorRollback:
         self._scope = await self._rollbacks.scope_of(self._chosen) or self._scope
 
     async def complete_since(self) -> datetime | None:
-        """The time from which on the chosen conversation is known, if the log may have forgotten earlier calls."""
+        """Return when the conversation's known history starts, if earlier calls may have expired."""
         return None if self._chosen is None else await self._rollbacks.complete_since(self._chosen)
 
     async def is_asked_for(self) -> bool:
-        """Whether a rollback of the chosen calls is open already."""
         return self._chosen is not None and await self._rollbacks.open_one_like(self._chosen) is not None
 
-    # ---- the preview ------------------------------------------------------------------------------------------------
+    # ---- preview -----------------------------------------------------------------------------------------------------
 
     async def lines(self) -> list[Line]:
-        """The chosen calls that have or had an effect, newest first. This changes no call.
+        """List the selected calls that have or had an effect, newest first, without changing them.
 
-        For one call, the further lines are keyed calls: those that stay for their holders, and those that go with it.
+        A single call is followed by the keyed calls that it affects: those still held by others, and those undone with
+        it.
         """
         planning = PlanLoader(self._calls, self._scope, is_preview=True)
         steps = await planning.steps()
@@ -189,10 +192,7 @@ class OperatorRollback:
         return [_line_of_one_call(own, rows, planning.facts), *(row.line() for row in keyed)]
 
     async def _rows_of(self, steps: list[UndoStep]) -> list[_StepOutlook]:
-        """A row for each step, with its outlook.
-
-        An undo that is not over holds up the later steps, and an inner call that stays keeps its outer call.
-        """
+        """Forecast each step. An unfinished undo delays later steps, and a blocked nested call blocks its parent."""
         rows = []
         going = set[str]()
         with_calls_left = set[str | None]()
@@ -212,10 +212,7 @@ class OperatorRollback:
         return rows
 
     async def _row_of(self, step: UndoStep, going: Collection[str]) -> _StepOutlook:
-        """The outlook of one step, by the state of its undo in the log.
-
-        `going`: the later calls that will be undone.
-        """
+        """Forecast one step. `ids_to_undo` are the newer calls that will be undone before it."""
         if step.found is None or step.obstacle is not None:
             return _StepOutlook(step, _Outlook.STAYS, step.obstacle)
         undo = await self._compensation_of(step.found)
@@ -237,7 +234,7 @@ class OperatorRollback:
         return _StepOutlook(step, outlook, None, undo)
 
     async def _compensation_of(self, found: KnownCall) -> Standing | None:
-        """The state of the call whose compensation removes the effect. None if no compensation was asked for."""
+        """Fetch the state of the compensation that removes the call's effect, or None if none was requested."""
         state: Standing | None = found.state
         if not isinstance(state, Committed):
             state = await self._calls.state(found.call.call_id)
@@ -249,14 +246,12 @@ class OperatorRollback:
             state = undo if is_its_undo else None
         return None if isinstance(state, Permit | Cancelled) else state
 
-    # ---- the request ------------------------------------------------------------------------------------------------
+    # ---- submitting and watching -------------------------------------------------------------------------------------
 
     async def apply(self, lines: list[Line], wait_s: float) -> AsyncIterator[Line]:
-        """Ask for the undo of the calls that `lines` has shown, and yield each line at its end.
-
-        It waits for `wait_s` for each call.
-        """
-        shown = dict.fromkeys(line.call_id for line in lines)  # a replaced call has no row of its own
+        """Submit the previewed rollback and yield each call's status, waiting up to `wait_s` per call."""
+        # An expired call whose id was reused has no row of its own.
+        shown = dict.fromkeys(line.call_id for line in lines)
         rollback, rows = await self._ask([self._rows[call_id] for call_id in shown if call_id in self._rows])
         stuck = None
         for row in rows:
@@ -274,9 +269,9 @@ class OperatorRollback:
                 yield row.line(state, reason)
 
     async def _ask(self, shown: list[_StepOutlook]) -> tuple[str | None, list[_StepOutlook]]:
-        """Make the request durable. Returns the call_id of the rollback if it is one, and the rows to watch.
+        """Store the request. Return the rollback's call_id (None for a single call) and the rows to watch.
 
-        The plan of a rollback is made here, because an agent may start only after the log would have forgotten it.
+        A rollback is planned here, because its calls might otherwise expire before an agent starts.
         """
         if self._chosen is None:
             await self._rollback.undo(self._scope.listed[0].call_id, wait=False)
@@ -301,7 +296,7 @@ class OperatorRollback:
         return begun.call_id, ended + rows + await self._rows_of(replaced_steps(scope, steps))
 
     async def _watch(self, row: _StepOutlook, rollback: str | None, wait_s: float) -> tuple[Progress, str]:
-        """Follow the undo of a call until its end, or for `wait_s`."""
+        """Poll a call's undo until it finishes or `wait_s` passes. Return (progress, reason)."""
         assert row.step.found is not None
         clock = asyncio.get_running_loop().time
         began_s = clock()
@@ -318,7 +313,8 @@ class OperatorRollback:
             entries = await self._number_of_lease_entries(undo)
             is_silent = clock() - began_s >= min(_SILENCE_S, wait_s)
             if isinstance(undo, Escalated) and (is_passed or is_silent or undo != row.undo):
-                # An earlier refusal is no answer to this request, because the agent may try the undo again.
+                # The condition above skips a refusal that predates this request, because the agent may still retry the
+                # undo.
                 if (refusal := await self._calls.refusal(undo)) is not None:
                     return CANNOT, f"{refusal}. It needs a person"
                 if not entries:
@@ -332,17 +328,16 @@ class OperatorRollback:
         return _unfinished(is_escalated=isinstance(undo, Escalated), is_tried=len(counts_seen) > 1)
 
     async def _number_of_lease_entries(self, undo: Standing | None) -> int:
-        """The number of entries in the ledger of an undo's leases. It grows whenever a process tries the undo."""
+        """Return the length of the undo's lease ledger, which grows whenever a process attempts the undo."""
         if undo is None or isinstance(undo, Cancelled):
             return 0
         head = await self._calls.ledger(ledgers.undos(ref_of(undo))).head()
         return 0 if head is None else head.count
 
     async def _has_agent_begun(self, row: _StepOutlook, undo: Standing | None, rollback: str | None) -> bool:
-        """Whether the log shows that an agent has begun this undo.
+        """Whether the log shows that an agent has started this undo.
 
-        In a rollback the agent opens each undo call. For one call, its first step is to close the ledger of inner
-        calls.
+        In a rollback, the agent first opens the undo call. For a single call, it first closes the nested-call ledger.
         """
         assert row.step.found is not None
         if rollback is not None:
@@ -351,13 +346,12 @@ class OperatorRollback:
 
 
 def _has_ended(shown: _StepOutlook, planned: Collection[str], facts: PlanFacts) -> bool:
-    """Whether a call was given up and undone between the preview and the plan."""
     call_id = shown.step.listed.call_id
     return call_id not in planned and facts.calls.get(call_id) is Gone.ABSENT
 
 
 def _line_of_one_call(own: _StepOutlook, rows: list[_StepOutlook], facts: PlanFacts) -> Line:
-    """The line of a call that is undone by its id, with a word about its inner calls and its holders."""
+    """Build the line for a call selected by id, mentioning blocked nested calls or other holders."""
     if own.outlook is _Outlook.INNER_CALL_STAYS:
         first = next(row.line() for row in rows if row.line().state is CANNOT and not row.is_held)
         return own.line(CANNOT, f"its inner call {first.call_id} stays: {first.reason}. {_THE_REST_GOES}")
@@ -369,7 +363,7 @@ def _line_of_one_call(own: _StepOutlook, rows: list[_StepOutlook], facts: PlanFa
 
 
 def _unfinished(*, is_escalated: bool, is_tried: bool) -> tuple[Progress, str]:
-    """The words for an undo that has begun at some time, and has not ended in the wait."""
+    """Return (progress, reason) for an undo that has started but did not finish during the wait."""
     state = NEEDS_A_PERSON if is_escalated else Progress.BEING_UNDONE
     if not is_tried:
         check = "check that an agent or proxy with this tool runs"

@@ -1,12 +1,14 @@
-"""Undoes the steps of a plan, one after another. An undo that fails lets the older calls wait.
+"""Executes a rollback plan one step at a time, newest call first. A failing undo holds up the older calls.
 
-An open call is given up. A succeeded call is never changed: its undo is a call of its own, with one id for all
-processes. That call is opened and cancelled at once, so that its compensation is durable and any replica runs it.
+An open call is aborted, which triggers its compensation. A successful call cannot be changed, so it gets a separate
+*undo call* with a deterministic id. That call is opened and immediately cancelled, which makes the processor dispatch a
+durable compensation that any replica can run.
 
-The undo of an outer call makes a plan for its inner calls. So a request for one call writes nothing but that call's
-undo, and no release is ever without a durable owner.
+A parent's compensation plans the rollback of its own nested calls. Undoing one call therefore only stores that call's
+undo, and everything that follows from it survives a crash.
 
-A *lineage* is the name of an outer call in its ledger of inner calls. An *obstacle* is the reason why an effect stays.
+Terms: a *keyed* call is shared by the parents that *hold* it, and is undone with its last holder. A *lineage* is the id
+of a parent's nested-call ledger. `TakenBack` is the rollback report, and `PersonNeeded` escalates to an operator.
 """
 
 import asyncio
@@ -60,15 +62,14 @@ from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 
 _TOLD_AHEAD = 32
-"""The conversations of this many steps are told together."""
 _TOLD_FOR_S = 10.0
-"""After this time they are told again. A conversation looks for the undo only for a minute after its entry."""
+"""An older notification is repeated, because a conversation looks for the undo for only a minute after it."""
 _OTHERS_BEGIN_WITHIN_S = 10.0
-"""If no process begins an undo within this time, none has the tool."""
+"""If no undo starts within this time, assume that no running process has the tool."""
 
 
 class Success(NamedTuple):
-    """A succeeded call that an undo call rolls back."""
+    """The call that an undo call rolls back."""
 
     state: Committed
     call: ToolCall
@@ -76,7 +77,7 @@ class Success(NamedTuple):
 
 
 class InnerCalls(NamedTuple):
-    """The end of rolling back the inner calls of a call. An inner call that another call holds causes no refusal."""
+    """`error` is set if a nested call was not undone, unless that is only because another call holds it."""
 
     is_empty: bool
     refusal: PersonNeeded | None
@@ -84,19 +85,19 @@ class InnerCalls(NamedTuple):
 
 @dataclass
 class _Work:
-    """A plan that is being carried out."""
+    """The options and progress of one plan's execution."""
 
     planning: PlanLoader
     wait: bool = True
     asks_again: bool = True
-    """Whether an undo that was refused gets another try."""
+    """Whether to retry undos that were refused earlier."""
     outer: OuterCall | None = None
-    """The call whose inner calls the plan rolls back."""
+    """The call whose nested calls are being rolled back."""
     wait_limits_s: dict[str, float] = field(default_factory=dict)
     told_until_s: dict[str, float] = field(default_factory=dict)
-    """By call_id: until when its conversations count as told."""
+    """By call_id: when the notification to its conversations expires."""
     with_calls_left: set[str | None] = field(default_factory=set)
-    """The lineages of which an inner call was not undone."""
+    """The lineages of parents with a nested call that was not undone."""
     tools_of_nobody: set[str] = field(default_factory=set)
 
 
@@ -106,9 +107,9 @@ class _ReusedIdError(UsageError):
 
 
 class RollbackExecutor:
-    """Rolls calls back for one process.
+    """Executes rollbacks in one process.
 
-    `agent` begins the names of the agent's tools. `has_tool` says whether a tool's undo can run in this process.
+    `agent` is the prefix of the agent's tool names. `has_tool` tests whether this process can run a tool's undo.
     """
 
     def __init__(self, calls: CallLog, agent: str, unfinished: OpenCalls, has_tool: Callable[[str], bool]) -> None:
@@ -118,26 +119,27 @@ class RollbackExecutor:
         self._has_tool = has_tool
         self._resources = Resources(calls)
         self._successes: dict[str, Success] = {}
-        """By the call_id of the undo, while this process waits for it."""
+        """Cached while this process waits for the undo."""
 
-    # ---- for a call and its undo ------------------------------------------------------------------------------------
+    # ---- hooks for running calls and compensations -------------------------------------------------------------------
 
     async def hold(self, success: Committed, conversation: str | None, outer: Run | None) -> bool:
-        """Enter a repetition of a keyed call. Returns whether it gets the answer. If so, `outer` holds the call."""
+        """Record the reuse of a keyed call. Return whether its result may be used, in which case `parent` holds it."""
         holds = await holding.enter_repetition(self._calls, success, conversation, outer)
         if holds.is_overridden and await self._calls.with_undo(success) == (success, None):
-            await self.undo(success.call_id, wait=False)  # the process that has asked for the undo may have died
+            # The process that overrode the holds may have died before it opened the undo call.
+            await self.undo(success.call_id, wait=False)
         return not holds.is_withheld
 
     async def note_end(self, outer: Run, tool: str, ended: Standing) -> None:
-        """Note the end of an inner call in its outer call's ledger. An undo then finds it, also if it is forgotten."""
+        """Record a nested call's outcome in its parent's ledger, so that an undo can find it after it expires."""
         await note_inner_call(self._calls, outer, tool, ended)
 
     async def success_undone_by(self, undo: CallRef) -> Success | None:
-        """The success that an undo call rolls back. None if the log does not have it any more.
+        """Return the successful call that an undo call rolls back, or None if it is no longer in the log.
 
-        That is also so if a new call has taken the id of the forgotten success. It has the same idempotency key, so the
-        undo could remove its effect.
+        Also return None if a new call has reused its id. Both have the same idempotency key, so the undo could remove
+        the new call's effect.
         """
         success = self._successes.get(undo.call_id) or await self._read_success(undo)
         if success is None or self._calls.is_surely_remembered(success.call.occurred_at_ms):
@@ -148,7 +150,6 @@ class RollbackExecutor:
         return None
 
     async def _read_success(self, undo: CallRef) -> Success | None:
-        """The succeeded call that this undo call rolls back, or None if the log no longer has it."""
         with suppress(LogError):
             labels = (await self._calls.tool_call(*undo)).labels
             call_id = undone_by(undo.call_id, labels) or undo.call_id
@@ -162,10 +163,10 @@ class RollbackExecutor:
                 return Success(state, await self._calls.tool_call(call_id, state.incarnation))
         return None
 
-    # ---- the three requests -----------------------------------------------------------------------------------------
+    # ---- rollback entry points ---------------------------------------------------------------------------------------
 
     async def newest_run(self, call_id: str) -> str:
-        """The call_id of a call's newest run. Each run that has failed without an effect may be followed by another."""
+        """Return the call_id of the latest run. A call that failed without an effect may rerun under a derived id."""
         first_id = call_id
         number = 1
         state = await self._calls.state(call_id)
@@ -175,9 +176,9 @@ class RollbackExecutor:
         return call_id
 
     async def undo(self, call_id: str, *, wait: bool = True, asking: Collection[str] = ()) -> TakenBack:
-        """Roll back one call, in spite of its holders. Without `wait`, it counts as undone when its undo is durable.
+        """Roll back one call, overriding any holds. Without `wait`, report it as undone once the request is stored.
 
-        The report also lists the keyed calls that it has released: those that stay, and those that others had opened.
+        The report also lists the keyed calls that were released: those still held, and those opened by others.
         """
         listed = Listed(await self.newest_run(call_id))
         planning = PlanLoader(self._calls, Scope(ScopeKind.ONE_CALL, listed=[listed], asking=asking), is_preview=True)
@@ -201,28 +202,27 @@ class RollbackExecutor:
         return report_of([result, *await self._end_released_calls(self._preview_of_inner_calls(found))])
 
     async def until_undone(self, given_up: Compensating | Escalated) -> TakenBack:
-        """Wait for the undo of a transaction that is given up.
+        """Wait for an aborted transaction to be undone.
 
-        It returns a report like `undo`. It also lists the keyed calls of others whose answers the block has got.
+        The report is like that of `undo`, plus the keyed calls whose results the transaction only reused.
         """
         call = await self._calls.tool_call(given_up.call_id, given_up.incarnation)
         result = UndoResult(call.call_id, call.tool, await self._end(self._calls.states(call.call_id), call))
         inner = self._preview_of_inner_calls(KnownCall(given_up, call))
         transaction = OuterCall(ref_of(given_up), inner.scope.group, is_continued=False)
-        may_be_blocked = await self._read_wait_limits_s(transaction, await inner.steps())  # by the tool around it
+        # These undos may need a resource that the enclosing tool holds, so waiting for them could deadlock.
+        may_be_blocked = await self._read_wait_limits_s(transaction, await inner.steps())
         released = await self._end_released_calls(inner, left_out=may_be_blocked)
         return report_of([result, *released, *left_to_others(await inner.steps(), inner.facts)])
 
     def _preview_of_inner_calls(self, outer: KnownCall) -> PlanLoader:
-        """A plan for the inner calls of a call that only reads the log."""
         return PlanLoader(self._calls, Scope(ScopeKind.INNER_CALLS, outer.lineage), is_preview=True)
 
     async def _end_released_calls(self, inner: PlanLoader, left_out: Collection[str] = ()) -> list[UndoResult]:
-        """The results for the keyed inner calls of an outer call whose undo has ended.
+        """Collect the results for the keyed calls that a parent's completed undo has released.
 
-        These are the calls that stay for their other holders, and those of other openers that went with this last
-        holder. If the undo of such a call was refused, it gets another try here, because the outer call's own undo is
-        over. This also waits for the undos that the outer call's undo has not awaited.
+        Each is either still held by others, or is undone because the parent was its last holder. The parent's undo has
+        finished, so this method retries refused undos and waits for those that are still running.
         """
         work = _Work(inner)
         results = []
@@ -235,15 +235,14 @@ class RollbackExecutor:
         return [result for result in results if result is not None]
 
     async def _is_undone_separately(self, step: UndoStep) -> bool:
-        """Whether a step has an undo whose end the finished undo of the outer call does not report."""
+        """Whether the step has an undo whose outcome is not covered by the parent's completed undo."""
         undo = await self._calls.state(undo_id(step.listed.call_id))
         return undo is not None and (step.within is None or isinstance(undo, Compensating))
 
     async def inner_calls(self, outer: OuterCall, known_here: Sequence[str], *, asks_again: bool = True) -> InnerCalls:
-        """Refuse further inner calls of an outer call, and roll back those that it has.
+        """Prevent `parent` from making more nested calls, and roll back the existing ones.
 
-        `known_here`: the inner calls that this process has seen, for a log without ledgers. With `asks_again`, an undo
-        that was refused gets another try.
+        `local_call_ids` are the nested calls seen by this process, used if the log does not support ledgers.
         """
         lineage = as_label(outer.lineage)
         planning = PlanLoader(
@@ -255,7 +254,7 @@ class RollbackExecutor:
     async def carry_out(
         self, planning: PlanLoader, outer: OuterCall | None = None, *, asks_again: bool = True
     ) -> list[tuple[UndoStep, UndoResult]]:
-        """Make a plan, and undo its steps. This waits while the log does not answer."""
+        """Load a plan and execute its steps, retrying while the log is unavailable."""
         steps = await retry(planning.steps)
         if not steps:
             return []
@@ -283,7 +282,7 @@ class RollbackExecutor:
         return ends
 
     async def _until_outer_calls_end(self, steps: Sequence[UndoStep], asking: Collection[str]) -> None:
-        """Wait for the running outer calls that share a resource with a step, and neither ask for it nor go with it."""
+        """Wait for running parents that share a resource, unless they requested this rollback or are part of it."""
         going = [step.found for step in steps if step.found is not None and step.obstacle is None]
         exempt = {*asking, *(found.call.call_id for found in going)}
         inner = [found for found in going if CLAIMS in found.call.labels and OUTER in found.call.labels]
@@ -291,7 +290,7 @@ class RollbackExecutor:
             await for_each(inner, lambda found: self._resources.until_outer_calls_end(ref_of(found.state), exempt))
 
     async def _read_wait_limits_s(self, outer: OuterCall, steps: Sequence[UndoStep]) -> dict[str, float]:
-        """Read the facts for `wait_limits_s`, and apply it. Most plans need no read."""
+        """Return timeouts, by call_id, for the undos that could deadlock with `parent`. Most plans need no I/O."""
         older = possibly_older(outer, steps)
         if not older:
             return {}
@@ -302,15 +301,15 @@ class RollbackExecutor:
         return wait_limits_s(outer, steps, held, claims)
 
     async def _end_finishing(self, steps: Sequence[UndoStep]) -> None:
-        """Give up all finishing calls of a plan at once, so that none is sent again while it waits for its undo."""
+        """Abort all `in_doubt="finish"` calls up front, so that none is retried while it waits to be undone."""
         going = [step.found for step in steps if step.found is not None and step.obstacle is None]
         finishing = [found for found in going if is_finishing(found.call.labels)]
         await for_each(finishing, lambda found: give_up(self._calls, found.state, found.call))
 
-    # ---- one step ---------------------------------------------------------------------------------------------------
+    # ---- executing a step --------------------------------------------------------------------------------------------
 
     async def _take_back(self, step: UndoStep, work: _Work) -> UndoResult | None:
-        """Wait until the effect is gone or an operator is needed. Returns None if the call has had no effect."""
+        """Undo one call, waiting until it is undone or needs an operator. Return None if it never had an effect."""
         call_id = step.listed.call_id
         if step.found is None:
             return UndoResult(call_id, step.listed.tool, step.obstacle)
@@ -340,15 +339,15 @@ class RollbackExecutor:
                 self._unfinished.leave(followed)
 
     async def _present_fact(self, found: KnownCall, planning: PlanLoader) -> KnownCall | Gone:
-        """The state of a planned call now. It is read again, unless it is a success too young to be forgotten."""
+        """Reload the call, unless it succeeded and is too recent to have expired."""
         if isinstance(found.state, Committed) and self._calls.is_surely_remembered(found.call.occurred_at_ms):
             return found
         return await planning.read_call(Listed(found.call.call_id))
 
     async def _undo(self, step: UndoStep, work: _Work) -> Obstacle | None:
-        """Have one call undone, and wait for that if `work.wait`. Returns what keeps it from being undone, or None.
+        """Request a call's undo, and wait for it if `execution.wait` is set. Return the blocker, if any.
 
-        A success gets an undo call. A call that was given up is being undone already.
+        A successful call gets an undo call. An aborted call is already being compensated.
         """
         assert step.found is not None
         found = step.found
@@ -379,7 +378,7 @@ class RollbackExecutor:
         return await self._end(self._calls.states(compensated.call_id), found.call)
 
     async def _open_undo(self, step: UndoStep, success: Committed, work: _Work, history: CallHistory) -> Standing:
-        """Make the undo of a success durable, and return its state."""
+        """Open and cancel the undo call for a successful call, and return its state."""
         assert step.found is not None
         call = step.found.call
         if asyncio.get_running_loop().time() >= work.told_until_s.pop(call.call_id, 0):
@@ -405,7 +404,7 @@ class RollbackExecutor:
         return state
 
     async def open_for_nobody(self, call: ToolCall, history: CallHistory) -> Standing:
-        """Open a call that no process runs. Its work is its compensation, which `cancel` releases."""
+        """Open a call that no process runs. It exists only for its compensation, which `cancel` triggers."""
         terms = Terms()
         call = replace(
             call,
@@ -423,21 +422,21 @@ class RollbackExecutor:
             raise _ReusedIdError(call.call_id) from None
 
     async def cancel(self, state: Standing, history: CallHistory) -> Standing:
-        """Cancel a call that `open_for_nobody` has opened, unless another process has done so."""
+        """Cancel a call opened by `open_without_runner`, unless another process already has."""
         if not isinstance(state, Permit):
             return state
         return await self._fence(state, Cause.CANCELLED, history)
 
     async def _fence(self, state: Opened, cause: Cause, history: CallHistory) -> Standing:
-        """Send a Timeout with this cause for the live epoch of a call, and return the call's state after it."""
+        """Send a Timeout for the call's current epoch and return the resulting state."""
         now_ms = self._calls.connection.now_ms()
         fence = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, self._calls.source, now_ms)
         return known(await history.ask(fence, self._calls.answer_timeout_ms))
 
     async def _end(self, states: AsyncGenerator[Standing | None, None], call: ToolCall) -> Obstacle | None:
-        """Follow the `states` of the compensation of `call` to its end.
+        """Consume a compensation's `states` until it completes or is blocked. Return the blocker, if any.
 
-        Returns the obstacle if it meets one. If the states end at a time limit, the undo goes on by itself.
+        If `states` times out first, return None and let the undo continue in the background.
         """
         async with aclosing(states):
             async for state in states:
@@ -454,10 +453,10 @@ class RollbackExecutor:
                         return Obstacle(WhyNotUndone.NO_UNDO)
         return None
 
-    # ---- conversations ----------------------------------------------------------------------------------------------
+    # ---- notifying conversations -------------------------------------------------------------------------------------
 
     async def _tell_ahead(self, steps: Sequence[UndoStep], work: _Work) -> None:
-        """Enter the coming undos of these steps into their conversations together, which is quicker than one by one."""
+        """Announce the upcoming undos concurrently, which is faster than doing so step by step."""
         until_s = asyncio.get_running_loop().time() + _TOLD_FOR_S
         going = [step.found for step in steps if step.found is not None and step.obstacle is None]
         succeeded = [found.call for found in going if isinstance(found.state, Committed)]
@@ -465,9 +464,9 @@ class RollbackExecutor:
         work.told_until_s = dict.fromkeys((call.call_id for call in succeeded), until_s)
 
     async def _tell_conversations(self, call: ToolCall, work: _Work) -> None:
-        """Enter "this call is rolled back" into each conversation that has made the call or has got its answer.
+        """Record the rollback in every conversation that made the call or reused its result.
 
-        This comes before the undo, so that no crash leaves an undo of which a model is never told.
+        This must precede the undo, or a crash could leave an undo that the model never learns about.
         """
         agent = f"{call.runner}/" if call.tool.startswith(f"{call.runner}/") else self._agent
         conversations = set()
@@ -479,13 +478,12 @@ class RollbackExecutor:
         for conversation in sorted(conversations):
             await self._calls.ledger(ledgers.conversation(conversation)).append(entry)
 
-    # ---- an undo that needs an operator
-    # --------------------------------------------------------------------------------
+    # ---- escalated undos ---------------------------------------------------------------------------------------------
 
     async def _may_succeed_now(self, found: KnownCall, undo: Escalated, work: _Work) -> bool:
-        """Whether an undo that needs an operator is worth another try, because its obstacle may be gone.
+        """Whether the cause of an undo's escalation may have been resolved.
 
-        It is not tried without such a reason, because each failed try could raise an alert.
+        Retrying unconditionally could raise a new alert for each failure.
         """
         if isinstance(undo, Kept) or not work.asks_again or not self._has_tool(found.call.tool):
             return False
@@ -502,15 +500,15 @@ class RollbackExecutor:
         return not await self._resources.is_changed_since(ref_of(found.state), going)
 
     async def _ask_again(self, undo: Escalated) -> None:
-        """Release the compensation of an escalated call again, as `epochfence resolve` does."""
+        """Dispatch an escalated call's compensation again, as `epochfence resolve` does."""
         with suppress(NothingToResolveError):
             async for _ in Operator(self._calls.connection, self._calls.source).compensate_again(undo.call_id):
                 pass
 
     async def _is_begun_elsewhere(self, compensated: Standing, found: KnownCall, work: _Work) -> bool:
-        """Wait for a sign that another process runs this compensation, and return whether there was one.
+        """Wait for another process to start this compensation, and return whether one did.
 
-        A plan waits in vain only once for each tool.
+        After one timeout, the plan does not wait again for the same tool.
         """
         if isinstance(compensated, Cancelled) or is_over(compensated):
             return True
@@ -527,7 +525,7 @@ class RollbackExecutor:
         return False
 
     async def _escalate(self, call_id: str, tool: str) -> None:
-        """Use up the epochs of a compensation, as the watchdog would. A process with the tool may still run it."""
+        """Exhaust the call's epochs, as the watchdog would. A process with the tool may still undo it later."""
         self._unfinished.lacking_tools.add(tool)
         state = await self._calls.state(call_id)
         with CallHistory(self._calls.connection, call_id, with_reason=False) as history:
@@ -536,12 +534,12 @@ class RollbackExecutor:
 
 
 def _is_left(result: UndoResult) -> bool:
-    """Whether a call should have been undone, and was not. A call that stays for another holder does not count."""
+    """Whether a call should have been undone but was not. Being held by another call is not a failure."""
     return result.obstacle is not None and result.obstacle.reason is not WhyNotUndone.HELD
 
 
 def _refusal(lineage: str, ends: Sequence[tuple[UndoStep, UndoResult]]) -> PersonNeeded | None:
-    """The refusal of the undo of the outer call `lineage`, if one of its own inner calls is left. Otherwise None."""
+    """Return the error that escalates the parent `lineage` if one of its direct nested calls was not undone."""
     left = [(step, result) for step, result in ends if _is_left(result) and step.within is not None]
     own = [result for step, result in left if step.within == lineage]
     if not own:

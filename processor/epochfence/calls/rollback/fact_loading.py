@@ -1,6 +1,10 @@
-"""Does what a plan has pending, until its steps count: it reads facts, closes ledgers, and writes releases.
+"""Performs the I/O for rollback planning.
 
-A preview is the same loop. It only reads, and adds to the facts what the writes would give.
+`build_plan` is pure and lists what it still needs: calls to read, ledgers to close and holds to release. `PlanLoader`
+does those and plans again until nothing is pending. A preview runs the same loop but simulates the writes in memory.
+
+Terms: a *hold* is a reference to a call that is shared through a key. A *lineage* is the id of a parent's nested-call
+ledger. A *suspended* run stopped to ask for user input. A *pointer* locates the outcome of an expired call in the log.
 """
 
 from collections.abc import Sequence
@@ -31,9 +35,9 @@ from epochfence.protocol.events import ToolCall
 
 
 class PlanLoader:
-    """The facts for one request. After a ClusterError, `steps` may be called again and goes on.
+    """Loads the plan for one rollback request. After a ClusterError, call `load_steps` again to resume.
 
-    `known_here`: the inner calls that this process has seen, for rules without ledgers.
+    `local_call_ids` are the nested calls seen by this process, used if the log does not support ledgers.
     """
 
     def __init__(self, calls: CallLog, scope: Scope, *, is_preview: bool, known_here: Sequence[str] = ()) -> None:
@@ -46,7 +50,7 @@ class PlanLoader:
         self.memory = Memory(calls, scope)
 
     async def steps(self) -> list[UndoStep]:
-        """The steps of the plan, newest call first."""
+        """Return the final steps of the plan, newest call first."""
         await self.memory.load()
         while True:
             plan = decide(self.scope, self.facts)
@@ -55,7 +59,6 @@ class PlanLoader:
             await self._do(plan.pending)
 
     async def _do(self, pending: Pending) -> None:
-        """Do the reads and writes that a plan has pending, and add their results to the facts."""
         await for_each(pending.calls.values(), self._add_call)
         await for_each(pending.ledgers_to_close, self._close_inner_calls)
         await for_each(pending.ledgers_to_read.keys() - pending.ledgers_to_close.keys(), self._read_is_closed)
@@ -65,13 +68,8 @@ class PlanLoader:
         if pending.override is not None:
             await self._change_holds(pending.override, holding.override)
 
-    # ---- calls ------------------------------------------------------------------------------------------------------
-
     async def _add_call(self, listed: Listed) -> None:
-        """Read a call into the facts.
-
-        If it has asked a question, also read the run that has gone on after the answer.
-        """
+        """Add a call to the inputs. If it is suspended, also find the run that resumed it."""
         fact = await self.read_call(listed)
         if isinstance(fact, KnownCall):
             run: KnownCall | Gone = fact
@@ -80,18 +78,19 @@ class PlanLoader:
             if isinstance(run, KnownCall) and not run.has_asked and LINEAGE in run.call.labels:
                 self.facts.continued_by[run.lineage] = run
         elif self.scope.group:
+            # An earlier run of this plan may have undone this call and released its holds, so reread that list.
             self.facts.last_released = None
         self.facts.calls[listed.call_id] = fact
 
     async def _next_run(self, asked: KnownCall) -> KnownCall | Gone:
-        """The run of a key that has gone on after a question. Another conversation may have made it."""
+        """Read the next run with the same key, which may belong to another conversation."""
         first_id, number = asked.call.labels[KEY], int(asked.call.labels[KEY_RUN]) + 1
         while _has_not_started(await self._calls.state(again_id(first_id, number))):
             number += 1
         return await self.read_call(Listed(again_id(first_id, number)))
 
     async def read_call(self, listed: Listed) -> KnownCall | Gone:
-        """The present fact about a call. If its ToolCall may still be on its way, the call is ended first."""
+        """Read a call's current state. If its ToolCall may still be in flight, cancel it so that it cannot start."""
         state = await self.memory.state(listed.call_id)
         if state is None and self._calls.is_surely_remembered(listed.at_ms):
             if self._is_preview:
@@ -103,7 +102,8 @@ class PlanLoader:
             return Gone.ABSENT
         try:
             call = await self._calls.tool_call(state.call_id, state.incarnation)
-        except LogError:  # an archive, or a retention of the topic, has deleted the event
+        # Archiving or topic retention has deleted the event.
+        except LogError:
             return Gone.FORGOTTEN
         found = KnownCall(state, call)
         if isinstance(state, Committed) and await self._may_have_lost_facts(found):
@@ -111,16 +111,15 @@ class PlanLoader:
         return found
 
     async def _may_have_lost_facts(self, success: KnownCall) -> bool:
-        """Whether the log may have forgotten the undo of an old success, or its holds.
+        """Whether an old successful call may have had an undo or holds that have since expired.
 
-        A success has a *note* if open work has stored its place in the log. The opening of its undo is then on record
-        for longer than the note, so only the holds of a keyed call can be lost.
+        If the call has a pointer, the marker for its undo outlives that pointer, so only the holds can be lost.
         """
         at_ms = success.call.occurred_at_ms
         if self._calls.is_surely_remembered(at_ms):
             return False
         if success.call.call_id not in self.memory.notes:
-            # While the log still remembers the success, it also remembers the younger undo.
+            # An undo is younger than its call, so it cannot have expired while the call is still retained.
             remembered, _ = await self._calls.with_undo(success.state)
             return remembered is None
         are_holds_kept = self._calls.is_surely_remembered(at_ms + KEEP_WHILE_OPEN_MS)
@@ -129,19 +128,14 @@ class PlanLoader:
         head = await self._calls.ledger(holds.ledger(ref_of(success.state))).head()
         if head is None:  # this log has no ledgers
             return False
-        return head.incarnation is None  # no hold was ever taken, or the holds are forgotten
-
-    # ---- inner calls ------------------------------------------------------------------------------------------------
+        # A missing ledger is ambiguous: either there never were any holds, or they have expired.
+        return head.incarnation is None
 
     async def _read_is_closed(self, lineage: str) -> None:
-        """Add to the facts whether the undo of an outer call has closed its ledger of inner calls."""
         self.facts.is_closed[lineage] = await self._calls.ledger(ledgers.inner(lineage)).is_closed()
 
     async def _close_inner_calls(self, lineage: str) -> None:
-        """Close the ledger of an outer call against further inner calls, and read it into the facts.
-
-        A preview only reads.
-        """
+        """Close a parent's ledger to new nested calls, and load the existing ones. A preview does not close it."""
         ledger = self._calls.ledger(ledgers.inner(lineage))
         head = await (ledger.head() if self._is_preview else ledger.close(keep_ms=KEEP_WHILE_UNDONE_MS))
         first: dict[str, Listed] = {}
@@ -157,21 +151,18 @@ class PlanLoader:
         self.facts.is_closed[lineage] = True
 
     def _take_note(self, call_id: str, note: int) -> None:
-        """Use a ledger's note for a call that is unread or seemed forgotten, so that the plan reads the call again."""
+        """Save the pointer of a call that is unread or appeared to have expired, and make the plan read it again."""
         if call_id not in self.memory.notes and self.facts.calls.get(call_id, Gone.FORGOTTEN) is Gone.FORGOTTEN:
             self.memory.take_note(call_id, note)
             self.facts.calls.pop(call_id, None)
 
-    # ---- holds ------------------------------------------------------------------------------------------------------
-
     async def _release(self, released: tuple[str, list[holds.Holder]]) -> None:
-        """Release these holders of a keyed call. `released` has its call_id and the holders."""
         call_id, holders = released
         changes = [partial(holds.release, holder=holder, group=self.scope.group) for holder in holders]
         await self._change_holds(call_id, *changes)
 
     async def _read_last_released(self) -> None:
-        """Add to the facts the calls whose last holds this plan has released, also in an earlier run."""
+        """Load the calls whose last hold this plan has released, including in earlier runs."""
         ledger = self._calls.ledger(holds.last_released(self.scope.group))
         listed = []
         for numbered in await ledger.entries(await ledger.head()):
@@ -182,7 +173,6 @@ class PlanLoader:
         self.facts.last_released = listed
 
     async def _change_holds(self, call_id: str, *changes: Change) -> None:
-        """Make these changes to the holds of a keyed call, and add the new holds to the facts."""
         if call_id not in self._holds:
             found = self.facts.calls[call_id]
             assert isinstance(found, KnownCall), "only a known call has holds"
@@ -191,15 +181,12 @@ class PlanLoader:
 
 
 def _has_asked(state: Standing) -> bool:
-    """Whether a run has ended with a question of its tool, after which another run goes on."""
     return isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.ASKED
 
 
 def _has_not_started(state: Standing | None) -> bool:
-    """Whether a run has failed before its tool was started."""
     return isinstance(state, Failed) and no_effect_reason(state.payload).kind is NoEffectKind.NOT_STARTED
 
 
 def _is_within(outer: str, call: ToolCall) -> bool:
-    """Whether a call was opened within the outer call with this call_id."""
     return call.labels.get(OUTER) == outer

@@ -1,4 +1,9 @@
-"""The requests to the ledger of a keyed call's holds. `epochfence.protocol.conventions.holds` has its rules."""
+"""Reads and writes the holds on a keyed call.
+
+All requests with the same key share one call. Holds are its reference count: each parent call that reuses the result
+adds one, and the call is undone when the last is released. From then on its result is *withheld* from new requests. The
+rules are in `epochfence.protocol.conventions.holds`.
+"""
 
 from collections.abc import Callable
 
@@ -24,11 +29,11 @@ from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS, InnerC
 from epochfence.protocol.conventions.relations import OUTER
 
 Change = Callable[[Holds], Release | Override | None]
-"""Gives the entry to append, or None if the holds are as they should be."""
+"""Returns the entry to append, or None if no change is needed."""
 
 
 class TakenBackInPartError(BusyError):
-    """A keyed call gives no answer any more, and it was not undone within the time that a call may wait."""
+    """An earlier call with this key is being rolled back, and its undo did not finish within the wait timeout."""
 
     def __init__(self, earlier: str, *, has_undo: bool) -> None:
         why = f"an earlier call has this key ({earlier}), and it is being taken back"
@@ -39,17 +44,21 @@ class TakenBackInPartError(BusyError):
 
 
 def override(present: Holds) -> Override | None:
-    """The entry by which an undo of the call's own id ends all its holds. None if they have ended already."""
+    """Return the entry that ends all holds when a call is undone by id, or None if they have already ended."""
     return None if present.has_ended else Override()
 
 
 async def enter_repetition(calls: CallLog, success: Committed, conversation: str | None, outer: Run | None) -> Holds:
-    """Enter a request for the answer of a keyed call. Of the result, only `is_withheld` and `is_overridden` count."""
+    """Record a request to reuse a keyed call's result.
+
+    Only `is_withheld` and `is_overridden` are meaningful in the returned holds.
+    """
     ledger = calls.ledger(holds.ledger(ref_of(success)))
     holder = None if outer is None else await _enter_outer_call(calls, success, outer)
     head = None
     if conversation is not None or holder is not None:
         head = await ledger.append(Repetition(conversation and as_label(conversation), holder))
+    # The `withheld` ledger is a flag, set by closing it. It saves reading all holds in the common case.
     if not await calls.ledger(holds.withheld(ref_of(success))).is_closed():
         return Holds()
     entries = await ledger.entries(head or await ledger.head())
@@ -57,9 +66,9 @@ async def enter_repetition(calls: CallLog, success: Committed, conversation: str
 
 
 async def _enter_outer_call(calls: CallLog, success: Committed, outer: Run) -> Holder | None:
-    """Enter a repeated keyed call among the inner calls of `outer`, and return that call as its holder.
+    """List the reused call as nested in `parent`. Return the new holder, or None if the parent's undo has started.
 
-    This comes before the hold, so that the outer call's undo finds each hold. None if that undo has begun.
+    This must be written before the hold, so that the parent's undo finds every hold that it has to release.
     """
     lineage = as_label(str(outer.lineage))
     call = await calls.tool_call(success.call_id, success.incarnation)
@@ -72,7 +81,7 @@ async def _enter_outer_call(calls: CallLog, success: Committed, outer: Run) -> H
 
 
 class HoldsLedger:
-    """The holds of one call, as a plan has read and changed them. In a preview, the changes stay in this object."""
+    """A cached view of one call's holds. In a preview, updates are applied only in memory."""
 
     def __init__(self, calls: CallLog, found: KnownCall, *, is_preview: bool) -> None:
         self._calls = calls
@@ -83,10 +92,10 @@ class HoldsLedger:
         self._is_preview = is_preview
         self._entries: list[HoldsEntry] = []
         self._count: int | None = None
-        """None until the ledger is read, and after an append without an answer."""
+        """None if the ledger must be read: initially, and after an unacknowledged append."""
 
     async def changed(self, *changes: Change) -> Holds:
-        """Append the entries that these changes ask for, and return the holds after them."""
+        """Apply the updates, retrying on conflict, and return the resulting holds."""
         if self._count is None:
             await self._read()
         for change in changes:
@@ -95,17 +104,15 @@ class HoldsLedger:
         return self._holds()
 
     def _holds(self) -> Holds:
-        """The holds by the entries that this object has read or written."""
         return holds.fold(self._entries, self._outer)
 
     async def _read(self) -> None:
-        """Read all entries of the ledger of holds."""
         head = await self._ledger.head()
         self._entries = [numbered.entry for numbered in await self._ledger.entries(head)]
         self._count = 0 if head is None else head.count
 
     async def _append(self, entry: Release | Override) -> None:
-        """Append the entry, or read the ledger again if another entry was first."""
+        """Append the entry, or reread the ledger if another writer got there first."""
         if self._is_preview:
             self._entries.append(entry)
             return
@@ -117,16 +124,17 @@ class HoldsLedger:
         if isinstance(entry, Override) or entry.is_last:
             await self._withheld.close(keep_ms=KEEP_WHILE_UNDONE_MS)
         head = await self._ledger.append(entry, expect=count)
-        if head is None or head.accepted:  # under rules without ledgers, nothing else holds the call
+        # No head means that the log does not support ledgers, so there can be no other holders.
+        if head is None or head.accepted:
             self._entries.append(entry)
             self._count = count + 1
         else:
             await self._read()
 
     async def _record_last_release(self, group: str) -> None:
-        """Record that this group will release the last hold.
+        """Record that the rollback `group` is about to release the last hold.
 
-        A crash after the release then cannot leave a call that has neither a holder nor an undo.
+        Otherwise a crash right after the release could leave the call with neither a holder nor an undo.
         """
         state, call = self._found
         note = note_of(state) if self._calls.forgets_by_time else None

@@ -1,26 +1,27 @@
-"""Which calls are rolled back, and in which order. All rules are in this file.
+"""Pure rules for which calls a rollback undoes, and in which order.
 
-    decide(scope, facts) -> plan
+Terms:
 
-1. To roll a call back is to release it. A call without a key has one holder, so it goes at once. A keyed call goes with
-   its last release (`epochfence.protocol.conventions.holds`).
-2. A call that goes closes the ledger of its inner calls. Then it releases all calls in that ledger: those that it has
-   opened, and the keyed calls whose answers it has got.
-3. A keyed call is rolled back whole or not at all. Its inner calls go when it goes, or when its running tool asks.
-4. The calls that go are undone newest first.
+- A *keyed* call is shared by all requests with the same key, and is reference-counted through *holds*. Its *opener*
+  (the conversation or parent call that made it) holds it, as does each parent call that reused its result.
+- A *lineage* is the id of the ledger that lists a parent's nested calls. Starting the parent's undo closes that ledger.
+- A *suspended* run stopped to ask for user input. A later run resumes it under the same lineage.
 
-`decide` is pure. Its plan lists what is *pending*: facts to read, ledgers to close, and releases to write. The caller
-does these, adds the results to the facts, and decides again. The steps count when nothing is pending. Each write rests
-on facts that cannot change any more. So a plan may be made again after a crash, and by two processes at once.
+Rules:
 
-The plan that makes a last release undoes the call, often after its last holder. A later run of that plan does not come
-to the call through a holder that has no effect any more. So the plan keeps a list of its last releases.
+1. Rolling back a call releases one hold. A call without a key is undone right away, and a keyed call when its last hold
+   is released.
+2. Undoing a call closes its nested-call ledger and releases every call in it, whether opened or reused.
+3. A keyed call is rolled back entirely or not at all. Its nested calls are undone only with it, or at the request of
+   its own running tool.
+4. Calls are undone newest first.
 
-A holder whose ledger of inner calls is closed cannot need its hold any more, and any plan may release that hold. This
-ends a hold that has arrived after its holder's undo began, and the holds that version 0.3.0 never released.
+Example: trips A and B both call `buy_visa` with the same key. Rolling back A keeps the visa. Rolling back B as well
+undoes it.
 
-In this file a call *goes* if it is to be undone. A *lineage* is the name of an outer call in its ledger of inner calls.
-The *opener* of a keyed call is the conversation or outer call that has made it, and is its first holder.
+`build_plan` does no I/O. It lists the reads and writes that it needs in `pending`, and `PlanLoader` performs them and
+calls it again until nothing is pending. Every write depends only on inputs that can no longer change, so planning is
+safe to repeat after a crash or to run in two processes at once.
 """
 
 from collections import deque
@@ -41,65 +42,61 @@ from epochfence.protocol.events import ToolCall
 
 _NO_LINEAGE = ""
 
-# ---- facts ----------------------------------------------------------------------------------------------------------
+# ---- inputs ----------------------------------------------------------------------------------------------------------
 
 
 class Listed(NamedTuple):
-    """A call as an entry of a ledger names it. `number` and `at_ms` are the entry's.
-
-    A repetition makes an entry too. `belongs` says whether the ledger's conversation or outer call has opened the call.
-    """
+    """A reference to a call, taken from an entry in a conversation's or parent call's ledger."""
 
     call_id: str
     tool: str = ""
     at_ms: int | None = None
     belongs: Callable[[ToolCall], bool] = lambda _: True
+    """Tests whether that conversation or parent opened the call, as opposed to reusing its result."""
     number: int = 0
     may_have_an_undo: bool = True
-    """False if its conversation shows that nobody has begun to roll it back."""
+    """False if the conversation shows that no rollback of this call has started."""
 
 
 class KnownCall(NamedTuple):
-    """A call that has or may have an effect, or a run that has asked a question and may have left inner calls."""
+    """A call that may have an effect, or a suspended run that may have made nested calls."""
 
     state: Opened
     call: ToolCall
 
     @property
     def lineage(self) -> str:
-        """The name of its ledger of inner calls. The runs after a question share the ledger of the first."""
         return self.call.labels.get(LINEAGE) or as_label(str(ref_of(self.state)))
 
     @property
     def has_asked(self) -> bool:
-        """Whether the run has ended with a question."""
+        """Whether the run stopped to ask for user input. Other settled failures are loaded as NO_EFFECT instead."""
         return isinstance(self.state, Failed) and not self.state.unsettled
 
     @property
     def is_keyed(self) -> bool:
-        """Whether the call has a key, and so may be shared.
+        """Whether the call has a key and may therefore be shared.
 
-        A transaction has a key too, but does not count: its repetition runs the block, and each inner call answers for
-        itself.
+        Keyed transactions are excluded: repeating one reruns its block, and each nested call is deduplicated
+        separately.
         """
         return KEY in self.call.labels and kind_of(self.call.call_id) != TRANSACTION
 
 
 class Gone(Enum):
-    """A call about which there is nothing more to know."""
+    """Why there is no `LoadedCall` for a call_id."""
 
     ABSENT = auto()
-    """It has no effect."""
     FORGOTTEN = auto()
 
 
 @dataclass
 class PlanFacts:
-    """The facts that have been read from the log for a plan."""
+    """What has been read from the log so far."""
 
     calls: dict[str, KnownCall | Gone] = field(default_factory=dict)
     continued_by: dict[str, KnownCall] = field(default_factory=dict)
-    """By lineage: the run that has gone on after a question."""
+    """By lineage: the run that resumed a suspended one."""
     inner_calls: dict[str, Sequence[Listed]] = field(default_factory=dict)
     """By lineage: the calls in a closed ledger, oldest first."""
     is_closed: dict[str, bool] = field(default_factory=dict)
@@ -107,57 +104,55 @@ class PlanFacts:
     holds: dict[str, Holds] = field(default_factory=dict)
     """The holds of each keyed call, by call_id."""
     last_released: Sequence[Listed] | None = ()
-    """The list of the plan's last releases. None if a call without an effect was found after it was last read."""
+    """Calls whose last hold this plan released. Reset to None, forcing a reread, whenever a call is found missing."""
 
 
 class ScopeKind(Enum):
-    """The three requests to roll calls back."""
-
     ROLLBACK = auto()
     INNER_CALLS = auto()
     ONE_CALL = auto()
-    """It overrides the holds of that call."""
+    """Undo a call by id, overriding any holds on it."""
 
 
 class Scope(NamedTuple):
-    """A request. `group` is the call_id of a rollback, or the lineage whose inner calls go.
-
-    `listed`: the calls of a rollback, oldest first, or the one call. `asking`: the running tools that have asked.
-    `earlier_rollbacks`: the rollbacks of the same conversation whose notes are still about the listed calls.
-    `replaced`: the forgotten calls of a rollback whose ids newer calls have.
-    """
+    """What to roll back."""
 
     kind: ScopeKind
     group: str = ""
+    """The rollback's own call_id, or the parent's lineage for NESTED_CALLS."""
     listed: Sequence[Listed] = ()
+    """The selected calls, oldest first."""
     asking: Collection[str] = ()
+    """The running calls whose tools requested the rollback."""
     earlier_rollbacks: Sequence[str] = ()
+    """Earlier rollbacks of the conversation whose saved outcome pointers (see `retention`) are still valid."""
     replaced: Sequence[Listed] = ()
+    """Selected calls that have expired, and whose ids now belong to newer calls."""
 
 
 # ---- the plan -------------------------------------------------------------------------------------------------------
 
 
 class UndoStep(NamedTuple):
-    """A call that goes, or that stays for its `obstacle`. `found` is None for a forgotten call."""
+    """A call to undo, or one that cannot be undone because of `blocker`. `loaded` is None if it has expired."""
 
     listed: Listed
     found: KnownCall | None
     obstacle: Obstacle | None = None
     within: str | None = None
-    """The lineage of its own outer call, if that goes too."""
+    """Set if the parent call is being undone too."""
     group: str = ""
-    """The audit checks that the undos of a group follow the numbers of their entries. Empty: no such order is known."""
+    """The audit checks the order of a group's undos against their entry numbers. Empty if no order is guaranteed."""
 
     @property
     def order(self) -> Order:
-        """The label of its undo."""
+        """The value of the undo call's ORDER label."""
         assert self.found is not None, "a forgotten call is not undone"
         return Order(self.found.state.incarnation, self.listed.number if self.group else 0, self.group)
 
 
 def replaced_steps(scope: Scope, steps: Sequence[UndoStep]) -> list[UndoStep]:
-    """A step for each replaced call, newest first, unless `steps` already name its id as forgotten."""
+    """Return a blocked step for each replaced call that `steps` does not already list as expired, newest first."""
     named = {step.listed.call_id for step in steps if step.found is None}
     forgotten = Obstacle(WhyNotUndone.FORGOTTEN)
     return [UndoStep(listed, None, forgotten) for listed in reversed(scope.replaced) if listed.call_id not in named]
@@ -165,14 +160,14 @@ def replaced_steps(scope: Scope, steps: Sequence[UndoStep]) -> list[UndoStep]:
 
 @dataclass
 class Pending:
-    """The reads and writes that are needed before the steps of a plan count."""
+    """The reads and writes that must be performed before a plan is final."""
 
     calls: dict[str, Listed] = field(default_factory=dict)
     ledgers_to_read: dict[str, None] = field(default_factory=dict)
     ledgers_to_close: dict[str, None] = field(default_factory=dict)
     """Both are ordered sets of lineages."""
     releases: dict[str, list[Holder]] = field(default_factory=dict)
-    """By call_id: read the holds, and release these."""
+    """By call_id: the holders to release. An empty list only reads the holds."""
     override: str | None = None
     reads_last_released: bool = False
 
@@ -181,19 +176,19 @@ class Pending:
 
 
 class UndoPlan(NamedTuple):
-    """The steps, newest call first. Calls without an effect have none."""
+    """The steps, newest call first. Calls without an effect are omitted."""
 
     steps: list[UndoStep]
     pending: Pending
 
 
 def decide(scope: Scope, facts: PlanFacts) -> UndoPlan:
-    """The plan for a request, as far as the facts allow."""
+    """Plan as far as `inputs` allow. The steps are final only if nothing is pending."""
     return _PlanMaker(scope, facts).plan()
 
 
 def left_to_others(steps: Sequence[UndoStep], facts: PlanFacts) -> list[UndoResult]:
-    """The keyed calls that stay and have no step, because the calls that go have only got their answers."""
+    """Return the keyed calls that remain in effect and have no step, because the undone calls only reused them."""
     seen = {step.listed.call_id for step in steps}
     left = []
     for listed in chain.from_iterable(facts.inner_calls.values()):
@@ -208,21 +203,21 @@ def left_to_others(steps: Sequence[UndoStep], facts: PlanFacts) -> list[UndoResu
 
 
 class _EntryOrder(NamedTuple):
-    """Orders the calls of several ledgers: by time, and within a millisecond by the numbers of the entries."""
+    """A sort key across ledgers: the timestamp, then the entry numbers from the outermost call inwards."""
 
     at_ms: int = 0
     numbers: tuple[int, ...] = ()
 
 
 class _Enclosure(Enum):
-    """The answers, besides an obstacle, to the question whether a keyed call around a call keeps it."""
+    """The result of `_check_keyed_ancestor` when it has found no blocker."""
 
     NONE = auto()
     PENDING = auto()
 
 
 class _Reached(NamedTuple):
-    """A call, and the way on which the request has come to it."""
+    """A call that the traversal has reached, with its position in the undo order."""
 
     listed: Listed
     place: _EntryOrder
@@ -231,15 +226,15 @@ class _Reached(NamedTuple):
 
 
 def _in_order(calls: Sequence[Listed], above: _EntryOrder, group: str, within: str | None) -> Iterator[_Reached]:
-    """Each of these calls with its place in the order of undos. `above` is the place of their outer call."""
     at_ms = above.at_ms
     for listed in calls:
-        at_ms = max(at_ms, listed.at_ms or 0)  # the clocks of brokers differ
+        # Broker clocks differ, so force the timestamps to follow ledger order.
+        at_ms = max(at_ms, listed.at_ms or 0)
         yield _Reached(listed, _EntryOrder(at_ms, (*above.numbers, listed.number)), group, within)
 
 
 class _PlanMaker:
-    """One run of `decide`."""
+    """The state of one `build_plan` pass."""
 
     def __init__(self, scope: Scope, facts: PlanFacts) -> None:
         self._scope = scope
@@ -248,15 +243,15 @@ class _PlanMaker:
         self._steps: dict[str, tuple[_EntryOrder, UndoStep]] = {}
         self._going: set[str] = set()
         self._repeated: deque[tuple[KnownCall, str]] = deque()
-        """The keyed calls whose answers a call that goes has got, each with the lineage of that call."""
+        """Queue of (keyed call, lineage of a parent that reused it and is being undone)."""
         self._chosen = {
             reached.listed.call_id: reached for reached in _in_order(scope.listed, _EntryOrder(), scope.group, None)
         }
 
     def plan(self) -> UndoPlan:
-        """Apply the rules to the facts that are there. What is missing becomes pending."""
         for call_id in self._scope.asking:
-            self._fact(Listed(call_id))  # it may be the run that goes on after a question
+            # Load the requester, because it may have resumed a suspended run.
+            self._fact(Listed(call_id))
         if self._scope.kind is ScopeKind.INNER_CALLS:
             self._release_inner_calls(self._scope.group, _EntryOrder(), is_ordered=True)
         for reached in self._chosen.values():
@@ -270,7 +265,7 @@ class _PlanMaker:
     # ---- rule 1: releases -------------------------------------------------------------------------------------------
 
     def _release_chosen(self, reached: _Reached) -> None:
-        """Release a call that the request names, unless a keyed call around it keeps it (rule 3)."""
+        """Release a call that the scope lists, unless a keyed ancestor blocks that (rule 3)."""
         found = self._effect_of(reached)
         if found is None or found.call.call_id in self._going or not reached.listed.belongs(found.call):
             return
@@ -281,10 +276,9 @@ class _PlanMaker:
             self._add(reached, found, enclosure)
 
     def _release_opened(self, reached: _Reached, found: KnownCall) -> None:
-        """Release the hold of a call's opener. The call goes, unless it has an obstacle or another holder.
+        """Release the opener's hold, and schedule the undo unless the call has a blocker or another holder.
 
-        A run that has ended with a question has no effect of its own. Its inner calls go, unless a later run has taken
-        them over.
+        A suspended run has no effect of its own. Its nested calls are released unless a later run has resumed it.
         """
         if found.has_asked:
             if found.lineage not in self._facts.continued_by:
@@ -304,7 +298,7 @@ class _PlanMaker:
                 self._add(reached, found, _holder_of(holds))
 
     def _override(self, reached: _Reached, found: KnownCall) -> None:
-        """Let a keyed call go in spite of its holders. Until its holds have ended, ending them is pending."""
+        """Request that all holds on a keyed call be ended, and schedule its undo once they are."""
         holds = self._facts.holds.get(found.call.call_id)
         if holds is None or not holds.has_ended:
             self._pending.override = found.call.call_id
@@ -312,7 +306,11 @@ class _PlanMaker:
             self._let_go(reached, found)
 
     def _take_up_last_releases(self) -> None:
-        """Take up the calls whose last holds an earlier run of this plan has released. Their holders may be gone."""
+        """Queue the calls whose last hold was released by an earlier run of this plan.
+
+        The plan that releases the last hold must undo the call. After a crash the holder may already be undone, so the
+        traversal alone would no longer reach the call.
+        """
         if self._facts.last_released is None:
             self._pending.reads_last_released = True
             return
@@ -322,10 +320,7 @@ class _PlanMaker:
                 self._repeated.append((found, _NO_LINEAGE))
 
     def _release_repeated(self, found: KnownCall, lineage: str) -> None:
-        """Release the hold that the outer call `lineage` has on a keyed call whose answer it has got.
-
-        The keyed call goes with this plan if this plan has made its last release.
-        """
+        """Release a parent's hold on a call that it reused. Undo the call if this plan released the last hold."""
         if found.call.call_id in self._going or found.has_asked or _own_obstacle(found) is not None:
             return
         holds = self._holds_after_release(found, None, lineage)
@@ -338,7 +333,7 @@ class _PlanMaker:
             self._let_go(_Reached(listed, _EntryOrder(found.call.occurred_at_ms, (0,)), ""), found)
 
     def _holds_after_release(self, found: KnownCall, opener: Holder | None, lineage: str = _NO_LINEAGE) -> Holds | None:
-        """Release the hold of the opener or of a lineage, and the holds that are not needed. None while pending."""
+        """Request the release of the opener's or lineage's hold, and of stale holds. Return None while pending."""
         call_id = found.call.call_id
         holds = self._facts.holds.get(call_id)
         if holds is None:
@@ -349,14 +344,19 @@ class _PlanMaker:
         holders = sorted(holds.holders, key=str)
         released = [holder for holder in holders if holder == opener or holder.lineage == lineage]
         if not released and OPENER not in holds.holders:
-            released = list(takewhile(self._has_let_go, holders))  # one that stands is enough, of thousands
+            # There may be thousands of holders. Stop at the first live one, which is enough to keep the call.
+            released = list(takewhile(self._has_let_go, holders))
         if not released:
             return holds
         self._pending.releases.setdefault(call_id, []).extend(released)
         return None
 
     def _has_let_go(self, holder: Holder) -> bool:
-        """Whether a holder has no effect, or its undo has begun. A forgotten holder may stand."""
+        """Whether the holder has no effect or its undo has started. An expired holder may still be live.
+
+        Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
+        holds that version 0.3.0 never released.
+        """
         fact = self._fact(Listed(holder.call_id))
         if fact is Gone.ABSENT:
             return True
@@ -365,20 +365,16 @@ class _PlanMaker:
             lineage = fact.lineage
         return lineage is not None and self._is_closed(lineage) is True
 
-    # ---- rule 2: a call that goes -----------------------------------------------------------------------------------
+    # ---- rule 2: undoing a call releases its nested calls ------------------------------------------------------------
 
     def _let_go(self, reached: _Reached, found: KnownCall) -> None:
-        """Give a call a step without an obstacle, and release its inner calls (rule 2)."""
         self._going.add(found.call.call_id)
         self._add(reached, found, None)
         is_ordered = bool(reached.group) or self._scope.kind is ScopeKind.ONE_CALL
         self._release_inner_calls(found.lineage, reached.place, is_ordered=is_ordered)
 
     def _release_inner_calls(self, lineage: str, place: _EntryOrder, *, is_ordered: bool) -> None:
-        """Release the calls that an outer call has made, and note the keyed calls that it has only repeated.
-
-        If the list of its inner calls is not read yet, the plan asks for it.
-        """
+        """Release the calls that a parent opened, and queue the keyed calls that it only reused."""
         inner_calls = self._facts.inner_calls.get(lineage)
         if inner_calls is None:
             self._pending.ledgers_to_close[lineage] = None
@@ -393,9 +389,9 @@ class _PlanMaker:
                 self._repeated.append((found, lineage))
 
     def _release_inner_call(self, reached: _Reached, found: KnownCall, *, is_ordered: bool) -> None:
-        """Release one inner call. If the plan has it already, it only learns its outer call."""
         call_id = found.call.call_id
-        if call_id in self._going:  # a rollback lists a run that goes on after a question behind its inner calls
+        # A resumed run is listed after its nested calls, so they may already be scheduled. Just record their parent.
+        if call_id in self._going:
             place, step = self._steps[call_id]
             self._steps[call_id] = place, step._replace(within=reached.within)
             return
@@ -406,15 +402,16 @@ class _PlanMaker:
             reached = reached._replace(group="")
         self._release_opened(reached, found)
 
-    # ---- rule 3: whole or not at all --------------------------------------------------------------------------------
+    # ---- rule 3: keyed calls are all or nothing ----------------------------------------------------------------------
 
     def _enclosure_of(self, found: KnownCall) -> Obstacle | _Enclosure:
-        """Go outwards to the nearest keyed call. It keeps this call, unless an undo on the way there has begun."""
+        """Walk up to the nearest keyed ancestor. It blocks this call, unless an undo has started along the path."""
         way = [found]
         obstacle = None
         while obstacle is None:
             outer_id = way[-1].call.labels.get(OUTER)
-            if outer_id is None or any(link.call.call_id == outer_id for link in way):  # labels may form a circle
+            # Parent labels can form a cycle.
+            if outer_id is None or any(link.call.call_id == outer_id for link in way):
                 return _Enclosure.NONE
             outer = self._fact(Listed(outer_id))
             if outer is None:
@@ -435,31 +432,31 @@ class _PlanMaker:
             return _Enclosure.NONE
         return _Enclosure.PENDING if None in closed else obstacle
 
-    # ---- facts and steps --------------------------------------------------------------------------------------------
+    # ---- helpers -----------------------------------------------------------------------------------------------------
 
     def _fact(self, listed: Listed) -> KnownCall | Gone | None:
-        """The fact about a call. None if it is not read yet; reading it is then pending."""
+        """Return the call if it has been read. Otherwise add it to the pending reads and return None."""
         fact = self._facts.calls.get(listed.call_id)
         if fact is None and (listed.at_ms is not None or listed.call_id not in self._pending.calls):
             self._pending.calls[listed.call_id] = listed
         return fact
 
     def _is_closed(self, lineage: str) -> bool | None:
-        """Whether the undo of an outer call has begun. None if that is not read yet; reading it is then pending."""
+        """Whether the parent's undo has started. If that is unknown, add a pending read and return None."""
         is_closed = self._facts.is_closed.get(lineage)
         if is_closed is None:
             self._pending.ledgers_to_read[lineage] = None
         return is_closed
 
     def _effect_of(self, reached: _Reached) -> KnownCall | None:
-        """The call if it is known and may have an effect. A forgotten call gets a step."""
+        """Return the call if it is loaded and may have an effect. Add a blocked step if it has expired."""
         fact = self._fact(reached.listed)
         if fact is Gone.FORGOTTEN:
             self._add(reached, None, Obstacle(WhyNotUndone.FORGOTTEN))
         return fact if isinstance(fact, KnownCall) else None
 
     def _add(self, reached: _Reached, found: KnownCall | None, obstacle: Obstacle | None) -> None:
-        """Set the step of a call. A step that is set again keeps the outer call that it had."""
+        """Add or replace a call's step, preserving a parent that was recorded earlier."""
         call_id = reached.listed.call_id
         within = reached.within
         if within is None and call_id in self._steps:
@@ -468,7 +465,6 @@ class _PlanMaker:
 
 
 def _holder_of(holds: Holds | None) -> Obstacle | None:
-    """The reason if a keyed call stays for a holder."""
     if holds is None or holds.has_ended:
         return None
     if OPENER in holds.holders:
@@ -477,7 +473,7 @@ def _holder_of(holds: Holds | None) -> Obstacle | None:
 
 
 def _own_obstacle(found: KnownCall) -> Obstacle | None:
-    """The reason if no request can undo the call. Such a call keeps its holds."""
+    """Return the reason why no request can undo the call, if there is one. Such a call keeps its holds."""
     if isinstance(found.state, Kept):
         return Obstacle(WhyNotUndone.KEPT_BY_A_PERSON)
     if isinstance(found.state, Committed) and has_no_undo(found.call):

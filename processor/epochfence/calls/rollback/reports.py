@@ -1,4 +1,4 @@
-"""The reasons why a call is not undone, and the report that a caller gets. The words are made here, and last."""
+"""The report that a rollback returns (`TakenBack`), and the reasons why a call may not have been undone."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class WhyNotUndone(Enum):
-    """Why the effect of a call may stand. The value is its text, with `{}` for a detail."""
+    """Why a call's effect may remain. Each value is a message template for `Blocker.detail`."""
 
     NO_UNDO = "no undo"
     HELD = "another call or transaction has got its answer by its key, and still holds it ({})"
@@ -20,11 +20,11 @@ class WhyNotUndone(Enum):
     FORGOTTEN = "the log has forgotten the call, or never knew it"
     ID_OF_ITS_UNDO_IS_TAKEN = "the log still has the undo of an expired call with the same id"
     REFUSED = "{}"
-    """The undo has run and was refused. The detail is the text of its refusal."""
+    """The undo ran and reported that it cannot succeed. The detail is its message."""
 
 
 class Obstacle(NamedTuple):
-    """A reason with its detail."""
+    """What prevents a call from being undone."""
 
     reason: WhyNotUndone
     detail: str = ""
@@ -34,7 +34,7 @@ class Obstacle(NamedTuple):
 
 
 class Undone(NamedTuple):
-    """A call whose effect is gone."""
+    """A call whose effect has been removed."""
 
     call_id: str
     tool: str
@@ -44,7 +44,7 @@ class Undone(NamedTuple):
 
 
 class NotUndone(NamedTuple):
-    """A call whose effect may stand, and the reason."""
+    """A call whose effect may remain, and the reason."""
 
     call_id: str
     tool: str
@@ -62,7 +62,7 @@ class TakenBack:
     undone: list[Undone] = field(default_factory=list)
     not_undone: list[NotUndone] = field(default_factory=list)
     complete_since: datetime | None = field(default=None, compare=False)
-    """For a rollback: the time of the conversation's first known call, if the log may have forgotten earlier ones."""
+    """For a rollback: the time of the conversation's first known call, if earlier ones may have expired."""
 
     def add(self, one: Undone | NotUndone | None) -> None:
         """Add the result of a call."""
@@ -79,27 +79,24 @@ class TakenBack:
 
 
 def limit_in_words(complete_since: datetime) -> str:
-    """The line that says how far back a rollback reaches."""
     since = f"{complete_since:%Y-%m-%d %H:%M:%S} UTC"
     return f"This is complete from {since} on. If the conversation had earlier calls, the log has forgotten them."
 
 
 class UndoResult(NamedTuple):
-    """The end of rolling back a call that has or had an effect. Without an obstacle it is undone."""
+    """The outcome of rolling back one call. It was undone if `blocker` is None."""
 
     call_id: str
     tool: str
     obstacle: Obstacle | None = None
 
     def in_words(self) -> Undone | NotUndone:
-        """The line of a report."""
         if self.obstacle is None:
             return Undone(self.call_id, self.tool)
         return NotUndone(self.call_id, self.tool, str(self.obstacle))
 
 
 def report_of(results: Iterable[UndoResult]) -> TakenBack:
-    """The report with these results, in their order."""
     report = TakenBack()
     for result in results:
         report.add(result.in_words())

@@ -1,25 +1,25 @@
-"""Keeps what open work needs beyond `retention_ms`.
+"""Keeps calls reachable beyond `retention_ms` while a rollback or an open parent call may still need to undo them.
 
-The processor forgets a closed call by time alone, and no request can keep it. But its decision and its ToolCall stay in
-the topics, and a ledger can be kept. So open work notes where these records are:
+The processor expires a closed call after `retention_ms`, and that cannot be extended. But the call's ToolCall and
+decisions stay in the topics, and a ledger's lifetime can be extended. So unfinished work saves an *outcome pointer* for
+each call: the seq of the decision that has its outcome, or NOTHING_TO_UNDO.
 
-| the work | needs | the note |
+| unfinished work | needs | stores the pointer in |
 |---|---|---|
-| an open outer call | its inner calls | an entry in its ledger `inner`, after each of them has ended |
-| a begun rollback | the calls that it has not reached | its ledger `reach` |
-| the undo of an outer call | the inner calls whose ends `inner` lacks | its ledger `reach` |
-| the undo of a success | that success | its label `~success` |
+| an open parent call | its nested calls | its `inner` ledger, as each one completes |
+| a rollback | the calls that it has yet to undo | its `reach` ledger |
+| a parent's undo | nested calls without a pointer in `inner` | its `reach` ledger |
+| an undo call | the successful call that it undoes | its `~success` label |
 
-A plan also reads the notes of other open work on the same calls: the earlier rollbacks of its conversation, and the
-undo of a success. So a request may be repeated for as long as the work waits.
+A plan also uses the pointers of earlier rollbacks and open undo calls, so a request can be repeated for as long as
+those are unfinished.
 
-A success that is read from a note may have been undone since, by an undo that is forgotten too. So each undo closes
-the ledger `undo-opened` of its success, which is kept longer than any note.
+A call found through a pointer may have been undone by an undo that has expired too. To detect this, every undo closes
+the call's `undo-opened` ledger, which outlives all pointers.
 
-Without a running agent, notes and ledgers last 7 days beyond `retention_ms`, or 30 days once a plan has been made. A
-plan that waits renews them.
-
-A log that remembers calls until they are archived needs no notes, because an archive stops before open work.
+Without a running agent, pointers and ledgers last 7 days beyond `retention_ms`, or 30 days once a plan exists. A
+waiting plan renews them. A log that retains calls until they are archived needs none of this, because archiving stops
+at unfinished work.
 """
 
 import asyncio
@@ -47,14 +47,14 @@ from epochfence.protocol.conventions.relations import CLAIMS, success_seq_of, un
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
 _KEEP_UNDO_OPENED_MS = MAX_TIMEOUT_MS + KEEP_WHILE_OPEN_MS + 24 * 3600 * 1000
-"""A transaction may be open for 30 days, and its notes are kept longer. The clocks of partitions differ."""
+"""The longest transaction (30 days), plus the lifetime of its pointers, plus a day for clock skew."""
 _AT_ONCE = 64
 
 Item = TypeVar("Item")
 
 
 async def for_each(items: Iterable[Item], action: Callable[[Item], Awaitable[object]]) -> None:
-    """Run an action for several items at a time. An error is raised after the actions that run beside it have ended."""
+    """Run `action` on the items in concurrent batches. An error is raised only after its whole batch has finished."""
     every = list(items)
     for begin in range(0, len(every), _AT_ONCE):
         ends = await asyncio.gather(*map(action, every[begin : begin + _AT_ONCE]), return_exceptions=True)
@@ -64,10 +64,9 @@ async def for_each(items: Iterable[Item], action: Callable[[Item], Awaitable[obj
 
 
 def note_of(state: Standing) -> int | None:
-    """The note of an ended call: the seq of the decision with its answer, or None if that is not known.
+    """Return the seq of the decision that has the call's result, or None if it is unknown.
 
-    A call that was given up gets NOTHING_TO_UNDO, because the log forgets it only after its undo or an operator's
-    closing.
+    An aborted call maps to NOTHING_TO_UNDO, because it expires only after it is undone or an operator closes it.
     """
     if isinstance(state, Committed | Failed):
         return state.seq or None
@@ -75,7 +74,7 @@ def note_of(state: Standing) -> int | None:
 
 
 async def note_inner_call(calls: CallLog, outer: Run, tool: str, ended: Standing) -> None:
-    """Note the end of an inner call. Without the note, a forgotten inner call needs an operator."""
+    """Save a nested call's pointer, best effort. Without it, undoing the call after it expires needs an operator."""
     if calls.forgets_by_time:
         entry = InnerCallEntry(ended.call_id, tool, outer.lineage.call_id, note_of(ended))
         with suppress(ClusterError):
@@ -83,13 +82,12 @@ async def note_inner_call(calls: CallLog, outer: Run, tool: str, ended: Standing
 
 
 async def note_undo(calls: CallLog, success: CallRef) -> None:
-    """Note that the undo of a success has been opened."""
     if calls.forgets_by_time:
         await calls.ledger(ledgers.undo_opened(success)).close(keep_ms=_KEEP_UNDO_OPENED_MS)
 
 
 class Memory:
-    """The notes of one plan. A begun rollback, and the undo of an outer call, store them in their `reach`."""
+    """Manages one plan's outcome pointers and extends the lifetime of the ledgers that it needs."""
 
     def __init__(self, calls: CallLog, scope: Scope) -> None:
         self._calls = calls
@@ -98,29 +96,29 @@ class Memory:
         if scope.group:
             self._reach = calls.ledger(ledgers.reach(scope.group))
         self.notes: dict[str, int] = {}
-        """By call_id: the seq of the decision with its end, or NOTHING_TO_UNDO."""
+        """By call_id. Ledger entries store a pointer as `result_seq`."""
         self._stored: dict[str, int] = {}
         self._stored_elsewhere: dict[str, int] = {}
-        """The notes that each later run of this plan finds without its `reach`."""
+        """Pointers that a rerun of this plan will find in other ledgers, and that need not be stored again."""
         self._notes_of_earlier_plans: dict[str, int] | None = None
         self._ended_undos: list[CallRef] = []
         self._without_undo = {listed.call_id for listed in scope.listed if not listed.may_have_an_undo}
-        """The calls that had no undo when the plan began. This spares the first renewal a question about each."""
+        """Calls known to have no undo call when planning began. This saves the first renewal one query each."""
 
     async def load(self) -> None:
-        """Read the notes that the rollback has made before."""
+        """Load the pointers that an earlier run of this rollback stored."""
         if self._reach is not None and self._scope.kind is ScopeKind.ROLLBACK and self._calls.forgets_by_time:
             self._stored.update(await _notes_in(self._reach))
             self.notes.update(self._stored)
 
     def take_note(self, call_id: str, note: int) -> None:
-        """Add a note from a ledger of inner calls, or of last releases."""
+        """Add a pointer found in a ledger of nested calls or of last releases."""
         self.notes[call_id] = note
         if self._scope.kind is ScopeKind.INNER_CALLS:
             self._stored_elsewhere[call_id] = note
 
     async def note_given_up(self, call_id: str, within: str | None) -> None:
-        """Note a call that the plan has given up, also for the undo of its outer call, whose lineage is `within`."""
+        """Store NOTHING_TO_UNDO for a call that the plan aborted, for both this plan and the parent's undo."""
         if not self._calls.forgets_by_time or self.notes.get(call_id) == NOTHING_TO_UNDO:
             return
         note = Reach({call_id: NOTHING_TO_UNDO})
@@ -130,7 +128,7 @@ class Memory:
         self._stored.update(note.notes)
 
     async def state(self, call_id: str) -> Standing | Gone | None:
-        """The state of a call, from the log or else from its note. None if neither knows the call."""
+        """Fetch a call's state, falling back on its pointer if it has expired. Return None if it is unknown."""
         state = await self._calls.state(call_id)
         if state is None and call_id not in self.notes and self._calls.forgets_by_time:
             await self._adopt_note(call_id)
@@ -145,12 +143,13 @@ class Memory:
         if noted is None or isinstance(noted, Cancelled):
             return Gone.FORGOTTEN
         if state is not None and not isinstance(state, Cancelled):
-            # The undo of a success has its call_id. So it cannot be told from that of a newer call with this id.
+            # An undo's id is derived from the call_id, so the old call cannot be undone once a newer call has reused
+            # that id.
             return state if state.incarnation == noted.incarnation else Gone.FORGOTTEN
         return await self._unless_undone_long_ago(noted)
 
     async def _adopt_note(self, call_id: str) -> None:
-        """Take over the note that other open work has of a call which the log does not know."""
+        """Copy an expired call's pointer from an earlier plan or an open undo call."""
         if self._notes_of_earlier_plans is None:
             self._notes_of_earlier_plans = await self._read_notes_of_earlier_plans()
         note = self._notes_of_earlier_plans.get(call_id)
@@ -160,7 +159,7 @@ class Memory:
             self.notes[call_id] = note
 
     async def _read_notes_of_earlier_plans(self) -> dict[str, int]:
-        """Read the notes of this plan's earlier runs, or of the conversation's earlier open rollbacks."""
+        """Read the pointers of this plan's earlier runs, or of the conversation's earlier unfinished rollbacks."""
         if self._reach is not None and self._scope.kind is ScopeKind.INNER_CALLS:
             return await _notes_in(self._reach)
         notes: dict[str, int] = {}
@@ -170,34 +169,36 @@ class Memory:
         return notes
 
     async def _note_of_open_undo(self, call_id: str) -> int | None:
-        """The seq of a call's success, as its open undo call states it. None if there is no such undo."""
+        """Read the pointer from the labels of the call's open undo call, if there is one."""
         undo = await self._calls.state(undo_id(call_id))
         if not isinstance(undo, Compensating | Escalated) or is_over(undo):
             return None
         try:
             return success_seq_of((await self._calls.tool_call(undo.call_id, undo.incarnation)).labels)
-        except LogError:  # a retention of the topic has deleted the event
+        # Topic retention has deleted the event.
+        except LogError:
             return None
 
     async def _unless_undone_long_ago(self, state: Standing) -> Standing | Gone:
-        """The state as it is, or ABSENT for a success whose undo call was opened and is already forgotten."""
+        """Return NO_EFFECT if the call was undone by an undo call that has since expired, otherwise `state`."""
         if not isinstance(state, Committed) or await self._calls.state(undo_id(state.call_id)) is not None:
             return state
         if not await self._calls.ledger(ledgers.undo_opened(ref_of(state))).is_closed():
             return state
         if await self._calls.state(undo_id(state.call_id)) is not None:
-            return state  # it was opened between the two questions
+            # The undo call was opened between the two queries.
+            return state
         self._ended_undos.append(ref_of(state))
         return Gone.ABSENT
 
     async def renew_while_waiting(self, facts: PlanFacts) -> None:
-        """Renew until this is cancelled. A call that ends meanwhile gets its note before it can be forgotten."""
+        """Renew until cancelled, often enough to save a pointer to each newly completed call before it expires."""
         while self._calls.forgets_by_time:
             await asyncio.sleep(max(1_000, min(self._calls.surely_remembered_ms, KEEP_WHILE_UNDONE_MS) / 2) / 1000)
             await retry(lambda: self.renew(facts))
 
     async def renew(self, facts: PlanFacts) -> None:
-        """Note the calls of a plan, and keep their ledgers."""
+        """Store pointers to the plan's calls and extend the lifetime of their ledgers."""
         if not self._calls.forgets_by_time:
             return
         await for_each([fact for fact in facts.calls.values() if isinstance(fact, KnownCall)], self._keep_call)
@@ -212,12 +213,13 @@ class Memory:
         self._without_undo.clear()
 
     async def _keep_call(self, found: KnownCall) -> None:
-        """Note how a call has ended, and have the log keep the ledgers of its holds, start and resources longer."""
+        """Record a completed call's pointer, and extend its holds, start and resource ledgers."""
         call = ref_of(found.state)
         state = found.state if isinstance(found.state, Committed) else await self._calls.state(call.call_id)
         may_have_an_undo = isinstance(state, Committed) and call.call_id not in self._without_undo
         if may_have_an_undo and await self._calls.state(undo_id(call.call_id)) is not None:
-            await note_undo(self._calls, call)  # version 0.3.0 does not note its undos
+            # Version 0.3.0 does not set this marker when it opens an undo.
+            await note_undo(self._calls, call)
         has_ended = isinstance(state, Committed | Failed) or is_absent(state)
         if state is not None and has_ended and (note := note_of(state)) is not None:
             self.notes[call.call_id] = note
@@ -230,11 +232,10 @@ class Memory:
                 await self._calls.ledger(ledgers.resource(name)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _keep_inner_calls(self, lineage: str) -> None:
-        """Have the log keep the ledger of an outer call's inner calls longer."""
         await self._calls.ledger(ledgers.inner(lineage)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
     async def _store(self) -> None:
-        """Renew the ledger of this work, and append the notes that it does not have yet."""
+        """Extend the pointer ledger's lifetime and append any unsaved pointers."""
         known = self._stored_elsewhere | self._stored
         new = {call_id: note for call_id, note in self.notes.items() if known.get(call_id) != note}
         if self._reach is None or not (new or self._stored):
@@ -248,7 +249,6 @@ class Memory:
 
 
 async def _notes_in(reach: TypedLedger[Reach]) -> dict[str, int]:
-    """All notes in a ledger `reach`, by call_id. A later note replaces an earlier one."""
     notes: dict[str, int] = {}
     for numbered in await reach.entries(await reach.head()):
         notes.update(numbered.entry.notes)
@@ -256,7 +256,7 @@ async def _notes_in(reach: TypedLedger[Reach]) -> dict[str, int]:
 
 
 def _parts(notes: Mapping[str, int], most_bytes: int) -> Iterator[dict[str, int]]:
-    """Split the notes into parts of about `most_bytes` of JSON, so that each fits into an entry."""
+    """Split the pointers into chunks of about `max_bytes` of JSON, so that each fits into a ledger entry."""
     part: dict[str, int] = {}
     size = 0
     for call_id, note in notes.items():

@@ -1,8 +1,8 @@
-"""Tells apart the calls of a conversation that have one call_id.
+"""Distinguishes calls in a conversation that have used the same call_id.
 
-A conversation is remembered longer than its calls. If a step or a key is repeated after its call was forgotten, a new
-call opens under the old id. An entry is sent together with its ToolCall, so an entry from long before the opening
-belongs to the forgotten call. A rollback names that call, and places the new one by its own entry.
+A conversation's ledger is retained longer than its calls. If a request is repeated after its call has expired, a new
+call opens under the old id. A ledger entry is sent together with its ToolCall, so an entry much older than the current
+call must belong to the expired one. A rollback reports the expired call and orders the new one by its own entry.
 """
 
 from collections.abc import Iterable, Sequence
@@ -18,7 +18,7 @@ Request = Numbered[CallRequested]
 
 
 class Openings(NamedTuple):
-    """The entry of each call that has its id now, and of each forgotten call that had it before. Oldest first."""
+    """The ledger records that opened the current calls, and those of the expired calls they replaced. Oldest first."""
 
     current: list[Request]
     replaced: list[Request]
@@ -27,7 +27,7 @@ class Openings(NamedTuple):
 async def read_openings(
     calls: CallLog, entries: Iterable[Numbered[ConversationEntry]], agent: str, now_ms: int
 ) -> Openings:
-    """Sort the requests of an agent. It asks the log only about those that are old enough to be forgotten."""
+    """Split an agent's requests into current and replaced. Only those old enough to have expired are queried."""
     by_id: dict[str, list[Request]] = {}
     for numbered in entries:
         entry = numbered.entry
@@ -51,10 +51,10 @@ async def read_openings(
 
 
 def opening_among(requests: Sequence[Request], opened_ms: int | None, remembered_ms: int) -> tuple[Request, bool]:
-    """The request that stands for the present call of an id, and whether the first one was for an earlier call.
+    """Return (the request that opened the current call, whether the id was reused).
 
-    `opened_ms` is by the sender's clock, so half of `remembered_ms` is left for its error. It is None for a call that
-    is not known; then the id may have been reused whenever it could be forgotten.
+    `opened_ms` comes from the sender's clock, so allow half of `retention_ms` for skew. If it is None, the call is
+    unknown, and reuse is assumed whenever the requests span more than `retention_ms`.
     """
     first = requests[0]
     if opened_ms is None:
@@ -71,5 +71,6 @@ async def _opened_ms(calls: CallLog, call_id: str) -> int | None:
         return None
     try:
         return (await calls.tool_call(call_id, state.incarnation)).occurred_at_ms
-    except LogError:  # an archive, or a retention of the topic, has deleted the event
+    # Archiving or topic retention has deleted the event.
+    except LogError:
         return None

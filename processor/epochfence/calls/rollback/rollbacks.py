@@ -1,6 +1,8 @@
 """Rolls back the calls of a conversation.
 
-A rollback is a call that is opened and cancelled at once. Its compensation does the work, so any replica finishes it.
+The conversation's ledger lists its calls in order, and a rollback selects a range of those entries. The rollback is
+itself stored as a call, which is opened and immediately cancelled. That call's compensation does the work, so any
+replica can complete it after a crash. `TakenBack` is the resulting report.
 """
 
 import asyncio
@@ -58,27 +60,26 @@ _OLDER_THAN_IDS = (
 
 
 class UnknownConversationError(UsageError):
-    """The log knows no call of the conversation. Its name may be wrong, or the log has forgotten it."""
+    """The log has no calls for this conversation. Its name may be wrong, or it may have expired."""
 
 
 @dataclass(frozen=True)
 class RollbackRange:
-    """The arguments of a rollback: a range of entries in one incarnation of the conversation's ledger.
-
-    The call `after` keeps its later runs and its inner calls. `asking`: the calls whose tools wait for the rollback.
-    `earlier_entries` lie before the range, and are rolled back too.
-    """
+    """A range of entries in a conversation's ledger. The fields are stored as the rollback call's arguments."""
 
     conversation: str
     after: str | None
+    """The id of the last call to keep. Its reruns and nested calls are kept too."""
     incarnation: int | None
     after_entry: int
     until_entry: int
     asking: tuple[str, ...] = ()
+    """The ids of the running calls whose tools requested the rollback and are waiting for it."""
     earlier_entries: tuple[int, ...] = ()
+    """Entries before the range that are also rolled back."""
 
     def covers(self, number: int) -> bool:
-        """Whether the entry with this number is chosen, if it was written before the rollback."""
+        """Whether this entry is selected, assuming that it was written before the rollback."""
         return number > self.after_entry or number in self.earlier_entries
 
     @classmethod
@@ -97,21 +98,19 @@ class RollbackRange:
 
 
 class Begun(NamedTuple):
-    """A rollback that is durable."""
-
     call_id: str
     chosen: RollbackRange
 
 
 class _RollbackResults(NamedTuple):
-    """The results of a rollback. `lost`: the calls that the log has forgotten after the rollback began."""
+    """`lost` is the subset of `results` whose calls expired after the rollback started."""
 
     results: list[UndoResult]
     lost: list[UndoResult]
 
 
 def first_entries(entries: Iterable[Numbered[ConversationEntry]], agent: str) -> list[Numbered[CallRequested]]:
-    """The first entry of each call of an agent. A repeated call makes another entry."""
+    """Return the first record of each of the agent's calls, skipping repeated requests."""
     first: dict[str, Numbered[CallRequested]] = {}
     for numbered in entries:
         entry = numbered.entry
@@ -121,7 +120,6 @@ def first_entries(entries: Iterable[Numbered[ConversationEntry]], agent: str) ->
 
 
 def of_conversation(requested: Numbered[CallRequested], conversation: str) -> Listed:
-    """The call of an entry in a conversation."""
     label = as_label(conversation)
     entry = requested.entry
 
@@ -136,9 +134,10 @@ def of_conversation(requested: Numbered[CallRequested], conversation: str) -> Li
 
 
 def _rollbacks_since_a_repetition(entries: Iterable[Numbered[ConversationEntry]]) -> list[str]:
-    """The rollbacks of a conversation after which none of their calls was requested again.
+    """Return the ids of the rollbacks after which none of the preceding calls was requested again.
 
-    Such a request may have opened a new call under the id of a forgotten one. The rollback's note is not about that.
+    A repeated request may open a new call under an expired call's id. The outcome pointer that the rollback saved for
+    that id (see `retention`) would then refer to the wrong call.
     """
     rollbacks: list[str] = []
     before_a_rollback = set[str]()
@@ -157,7 +156,7 @@ def _rollbacks_since_a_repetition(entries: Iterable[Numbered[ConversationEntry]]
 
 
 class Rollbacks:
-    """The rollbacks of one process. `agent` begins the names of the agent's tools."""
+    """Selects, stores and runs rollbacks in one process. `agent` is the prefix of the agent's tool names."""
 
     def __init__(self, calls: CallLog, agent: str, unfinished: OpenCalls, executor: RollbackExecutor) -> None:
         self._calls = calls
@@ -168,15 +167,14 @@ class Rollbacks:
 
     @property
     def tasks(self) -> list["asyncio.Task[_RollbackResults]"]:
-        """The rollbacks that run."""
         return list(self._running.values())
 
-    # ---- the calls of a rollback ------------------------------------------------------------------------------------
+    # ---- selecting calls ---------------------------------------------------------------------------------------------
 
     async def choose(
         self, conversation: str, after: str | None, after_entry: int = 0, asking: Iterable[str] = ()
     ) -> RollbackRange:
-        """Choose all calls, or those after a call or an entry. Raises UnknownConversationError."""
+        """Select all calls, or those after a given call or entry. Raises UnknownConversationError."""
         must_be(str, conversation=conversation)
         ledger = self._calls.ledger(ledgers.conversation(conversation))
         head = await ledger.require_head("a rollback")
@@ -197,9 +195,9 @@ class Rollbacks:
     async def choose_after_turn(
         self, conversation: str, turn: TurnId | None, asking: Iterable[str]
     ) -> RollbackRange | None:
-        """Choose the calls after a chat turn, or those of all turns for None. Raises UsageError.
+        """Select the calls after a chat turn, or those of all turns if `turn` is None. Raises UsageError.
 
-        Returns None if no turn is kept and the agent has no entry, as when a chat's first message has never arrived.
+        Return None if `turn` is None and the agent has no entries, as when a chat's first message never arrived.
         """
         must_be(str, conversation=conversation)
         kept = None if turn is None else digest_of(conversation, checked_id("after_turn", turn))
@@ -223,11 +221,11 @@ class Rollbacks:
         return RollbackRange(conversation, None, head.incarnation, after_entry, head.count, tuple(asking), earlier)
 
     def _is_of_a_call(self, entry: ConversationEntry) -> bool:
-        """Whether an entry is for a call of this agent, which was made or has waited for its start."""
+        """Whether the entry records a requested or queued call of this agent."""
         return isinstance(entry, CallRequested | CallWaits) and entry.agent == self._agent
 
     async def scope_of(self, chosen: RollbackRange, call_id: str = "") -> Scope | None:
-        """The calls of a rollback. None if the log has forgotten the conversation."""
+        """Resolve a range to the calls that it covers. Return None if the conversation has expired."""
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         head = await ledger.require_head("a rollback")
         if head.incarnation != chosen.incarnation:
@@ -254,15 +252,17 @@ class Rollbacks:
         return Scope(ScopeKind.ROLLBACK, call_id, listed, chosen.asking, earlier, replaced)
 
     async def complete_since(self, chosen: RollbackRange) -> datetime | None:
-        """The time of the conversation's first entry, if it may have had earlier ones that the range would cover.
+        """Return the time of the first known entry if earlier ones in the range may have expired, otherwise None.
 
-        A forgotten ledger leaves no trace. It can be ruled out only if the log was too young to have forgotten one.
+        An expired ledger leaves no trace, so expiry can be ruled out only if the log was younger than `retention_ms` at
+        that time.
         """
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         head = await ledger.require_head("a rollback")
         entries = await self._calls.entries(head, chosen.after_entry)
         begun_ms = min((entry.at_ms for entry in entries), default=head.now_ms)
-        if len(entries) < head.count - chosen.after_entry:  # the others lie before an archive mark
+        # The missing entries have been archived.
+        if len(entries) < head.count - chosen.after_entry:
             return datetime.fromtimestamp(begun_ms / 1000, UTC)
         if chosen.after_entry:
             return None
@@ -272,10 +272,10 @@ class Rollbacks:
                 return None
         return datetime.fromtimestamp(begun_ms / 1000, UTC)
 
-    # ---- making it durable ------------------------------------------------------------------------------------------
+    # ---- storing the request -----------------------------------------------------------------------------------------
 
     async def open_one_like(self, chosen: RollbackRange, *, supersedes: bool = False) -> Begun | None:
-        """An open rollback of the same calls. Callers ask again after a crash, and each rollback would read all."""
+        """Find an open rollback of the same calls, so that a retry after a crash does not duplicate its work."""
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         async for numbered in ledger.newest_first(await ledger.head()):
             entry = numbered.entry
@@ -283,7 +283,8 @@ class Rollbacks:
                 return None
             if not isinstance(entry, RollbackBegun) or entry.agent != self._agent:
                 if supersedes and find_new_owner(entry, self._agent):
-                    return None  # only a new entry ends this run
+                    # An exclusive run has started since, and only a new rollback entry can supersede it.
+                    return None
                 continue
             state = await self._calls.state(entry.call_id)
             if not isinstance(state, Compensating) or (supersedes and not entry.supersedes):
@@ -296,8 +297,8 @@ class Rollbacks:
         return None
 
     async def open(self, chosen: RollbackRange, call_id: str, *, supersedes: bool = False) -> Begun:
-        """Make a rollback durable."""
-        # Calls that entered before this entry are rolled back. A call that still waits sees it, and does not start.
+        """Store a rollback in the log and trigger its compensation."""
+        # This entry is the cutoff: earlier calls are rolled back, and queued calls see it and do not start.
         ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
         keep_ms = KEEP_WHILE_UNDONE_MS if self._calls.forgets_by_time else 0
         mark = await ledger.append(RollbackBegun(call_id, self._agent, supersedes), keep_ms=keep_ms)
@@ -322,7 +323,7 @@ class Rollbacks:
             await self._executor.cancel(await self._executor.open_for_nobody(call, history), history)
         return Begun(call_id, chosen)
 
-    # ---- the work ---------------------------------------------------------------------------------------------------
+    # ---- execution ---------------------------------------------------------------------------------------------------
 
     async def run_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> TakenBack:
         """Supersede the conversation's exclusive run, and roll back the calls after a chat turn."""
@@ -337,10 +338,7 @@ class Rollbacks:
         return TakenBack(complete_since=await self.complete_since(nothing))
 
     async def run(self, chosen: RollbackRange, *, supersedes: bool = False) -> TakenBack:
-        """Roll back the calls of a conversation. If this is cancelled, the rollback goes on.
-
-        A report that leaves a call comes from a plan that was made after this request.
-        """
+        """Roll back the selected calls. Cancelling this coroutine does not stop the rollback."""
         same = await self.open_one_like(chosen, supersedes=supersedes)
         call_id = rollback_id() if same is None else same.call_id
         self._unfinished.follow(call_id)
@@ -348,6 +346,7 @@ class Rollbacks:
             begun = same or await self.open(chosen, call_id, supersedes=supersedes)
             has_older_plan = same is not None and call_id in self._running
             report = report_of((await self._ended(begun)).results)
+            # The joined plan predates this request, so its blockers may be outdated. Plan again before reporting them.
             if has_older_plan and report.not_undone:
                 report = report_of((await self._ended(begun)).results)
             report.complete_since = await retry(lambda: self.complete_since(chosen))
@@ -356,24 +355,20 @@ class Rollbacks:
             self._unfinished.leave(call_id)
 
     async def compensate(self, call_id: str, arguments: bytes | None) -> None:
-        """Do the work of a rollback as its compensation. Raises PersonNeeded if the log has lost some of its calls."""
+        """Execute a rollback as its call's compensation. Raises PersonNeeded if calls expired after it started."""
         lost = (await self._ended(Begun(call_id, RollbackRange.from_arguments(arguments)))).lost
         if lost:
             more = f", and {len(lost) - 1} more" if lost[1:] else ""
             raise PersonNeeded(f"{lost[0].in_words()}{more}")
 
     async def _ended(self, begun: Begun) -> _RollbackResults:
-        """Carry a rollback out, and return its results. Its caller and its compensation share one task for that."""
+        """Execute a rollback in a single task that its requester and its compensation share."""
         if begun.call_id not in self._running:
             task = self._running[begun.call_id] = asyncio.create_task(self._carry_out(begun))
             task.add_done_callback(lambda _: self._running.pop(begun.call_id))
         return await asyncio.shield(self._running[begun.call_id])
 
     async def _carry_out(self, begun: Begun) -> _RollbackResults:
-        """Undo the calls of a rollback that has begun.
-
-        Returns all results, and the calls that were forgotten too early.
-        """
         scope = await retry(lambda: self.scope_of(begun.chosen, begun.call_id))
         if scope is None:
             everything = [UndoResult(f"conversation {begun.chosen.conversation}", "", _FORGOTTEN)]
@@ -395,19 +390,18 @@ class Rollbacks:
         return _RollbackResults([result for _, result in ends], lost)
 
     async def _keep_conversation(self, conversation: str) -> None:
-        """Have the log keep the conversation's ledger longer, once a day, until this is cancelled."""
+        """Extend the lifetime of the conversation's ledger once a day until cancelled."""
         ledger = self._calls.ledger(ledgers.conversation(conversation))
         while self._calls.forgets_by_time:
             await asyncio.sleep(_KEEP_CONVERSATION_EVERY_S)
             await retry(lambda: ledger.head(keep_ms=KEEP_WHILE_UNDONE_MS))
 
     async def _begin_ms(self, begun: Begun) -> int:
-        """The log's time of the rollback's entry in its conversation."""
+        """Fetch the timestamp of the rollback's entry in the conversation's ledger."""
         ledger = self._calls.ledger(ledgers.conversation(begun.chosen.conversation))
         entries = await ledger.entries(await ledger.head(), begun.chosen.until_entry - 1)
         return entries[0].at_ms if entries else 0
 
 
 def rollback_id() -> str:
-    """The call_id of a new rollback."""
     return f"{ROLLBACK}/{call_ids.mint()}"

@@ -1,12 +1,15 @@
-"""How long the undo of an outer call waits for each step of its plan. This pure rule keeps undos from deadlocking.
+"""Prevents deadlocks by limiting how long a parent call's undo waits for the undos of its nested calls.
 
-An undo waits for two kinds of calls: the later claimants of its resources, and the steps of its plan. Later claimants
-and a call's own inner calls are younger than it, so these waits form no cycle. But a plan can have older calls too: a
-shared call that goes with this last holder, or an inner call of a run that has asked a question.
+An undo waits for later calls that claimed its resources (named locks), and for the steps of its rollback plan. Both are
+normally younger than the call, so the waits cannot form a cycle. But a plan can also include older calls: a shared call
+that this parent was the last to use, or a call made before the parent paused for user input and resumed.
 
-So **a call that has resources, or is inside one that has, waits without a limit only for younger calls.** It makes the
-other undos durable, newest first, and `Resources` keeps them in order on each resource. Any other call may wait for all
-its steps, because no wait for a resource leads to it.
+Example: `reserve` claims a seat. Later, `checkout` claims the same seat and reuses the result of `reserve`. The undo of
+`reserve` waits for that of `checkout`, which therefore must not wait for it in turn.
+
+So **a call that holds resources, or is nested in one that does, waits indefinitely only for younger calls.** The other
+undos are still stored, newest first, and `Resources` orders them per resource. Any other call can wait for all its
+steps, because nothing waits for it to free a resource.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -17,11 +20,15 @@ from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
 from epochfence.protocol.conventions.relations import CLAIMS, LINEAGE
 
 WAIT_FOR_OLDER_S = 5.0
-"""Enough for a healthy undo, so that the order of undos also holds between different resources."""
+"""Long enough for a healthy undo, so that undos normally stay in order even across different resources."""
 
 
 class OuterCall(NamedTuple):
-    """The call whose inner calls go. `is_continued`: it has taken over the lineage of a run that asked a question."""
+    """The call whose nested calls are being rolled back.
+
+    `lineage` is the id of its nested-call ledger. `is_resumed` means that it inherited that ledger from a run that
+    paused for user input.
+    """
 
     ref: CallRef
     lineage: str
@@ -29,7 +36,7 @@ class OuterCall(NamedTuple):
 
 
 def possibly_older(outer: OuterCall, steps: Sequence[UndoStep]) -> list[KnownCall]:
-    """The calls that `outer` has not opened, and those with resources that a run before a question may have opened."""
+    """Return the calls that `parent` did not open, plus those with resources that may predate a resumed run."""
     by_lineage = _by_lineage(steps)
     older = []
     for step in steps:
@@ -49,14 +56,15 @@ def wait_limits_s(
     held: Collection[str],
     older: Mapping[str, Mapping[str, ClaimPosition]],
 ) -> dict[str, float]:
-    """The limits by call_id, if a resource is held. A step without one is awaited to its end.
+    """Return the wait timeouts by call_id. Steps without one are awaited indefinitely.
 
-    `held`: the resources of `outer` and of the calls around it. `older`: the claims of the `possibly_older` calls.
+    `held_resources` belong to `parent` and its ancestors. `claims_by_call_id` covers the possibly older calls.
     """
     by_lineage = _by_lineage(steps)
     limits_s: dict[str, float] = {}
     for step in steps:
         claims = older.get(step.listed.call_id)
+        # A call that claimed a resource underneath the parent's own claim is younger after all.
         if claims is None or any(outer.ref in position.under for position in claims.values()):
             continue
         is_blocked = any(name in held for name in claims)
@@ -76,8 +84,9 @@ def _is_continued(step: UndoStep) -> bool:
 
 
 def _path_outwards(step: UndoStep, by_lineage: Mapping[str | None, UndoStep]) -> list[UndoStep]:
-    """A step and the steps of its outer calls, whose undos wait for it."""
+    """Return the step followed by the steps of its ancestors, whose undos wait for it."""
     path = [step]
-    while (outer := by_lineage.get(path[-1].within)) is not None and outer not in path:  # labels may form a circle
+    # Parent labels can form a cycle.
+    while (outer := by_lineage.get(path[-1].within)) is not None and outer not in path:
         path.append(outer)
     return path

@@ -1,6 +1,8 @@
-"""The undo of one call, from the dispatch of its compensation to the OK.
+"""Undoes one call, from the processor's dispatch of its compensation to the OK that closes it.
 
-- `rules`: when the tool's undo runs, as pure functions.
-- `compensation`: the steps of a compensation, and the waiting between them.
-- `undo_lease`: lets one process at a time run the tool's undo.
+If `book` times out, its undo runs right away, and again once the booking request can no longer take effect.
+
+- `rules`: pure functions that decide when the tool's undo runs.
+- `compensation`: performs the steps of a compensation and waits between them.
+- `undo_lease`: ensures that only one process runs the undo at a time.
 """

@@ -1,10 +1,13 @@
-"""The steps of a compensation, from its dispatch to the OK.
+"""Runs a call's compensation, from the processor's dispatch to the OK that closes the call.
 
-1. A finishing call first waits for its answer: see `finishing.reconciler`. If it is kept, nothing is undone.
-2. Close the call's ledgers. From then on its tool cannot start, and neither can an inner call.
-3. Roll back its inner calls, newest first.
-4. Remove its own effect, as `rules` says. The compensation stays open while a request may still land. A late answer
-   begins a new epoch, whose compensation takes over.
+1. For an `in_doubt="finish"` call, first try to recover its result (`Reconciler`). If that works, nothing is undone.
+2. Close the call's ledgers, so that neither its tool nor a nested call can start any more.
+3. Roll back its nested calls, newest first.
+4. Run the tool's undo as scheduled by `rules`. The compensation stays open while a request may still take effect. A
+   late result starts a new epoch, whose compensation takes over.
+
+A successful call cannot be changed, so it is rolled back by compensating a separate *undo call*. Raising `PersonNeeded`
+escalates to an operator. Raising `NoAnswer` ends the attempt without reporting anything.
 """
 
 import math
@@ -49,14 +52,14 @@ from epochfence.protocol.conventions.tries import Ending, Tries
 from epochfence.system.asyncio_compat import timeout
 
 _OTHERS_OK_MS = 3_000
-"""Time for the OK of the process that has run the last undo. A second OK would be reported as a broken promise."""
+"""How long to wait for the OK of the process that ran the final undo. A second OK would be flagged as a violation."""
 _ASK_AGAIN_MS = 1_000
 _UNDOS_OF_A_TOOL = 64
 
 
 @dataclass(frozen=True, slots=True)
 class UndoneCall:
-    """The call whose effect a compensation removes. For a success, the compensation belongs to its undo call."""
+    """The call whose effect is removed: the aborted call itself, or the successful call behind an undo call."""
 
     ref: CallRef
     effect: Effect
@@ -66,12 +69,12 @@ class UndoneCall:
 
     @property
     def lineage(self) -> str:
-        """The name of the call in the ledger of its inner calls."""
+        """The id of the ledger that lists this call's nested calls."""
         return self.labels.get(LINEAGE, str(self.ref))
 
 
 class CompensationRunner:
-    """Runs the compensations of an agent's tools. `undo` is the compensator's function."""
+    """Runs the compensations of an agent's tools. The compensator calls `undo` for each dispatch."""
 
     def __init__(
         self, services: Services, tools: dict[str, Tool], recovery: CallRecovery, rollbacks: Rollbacks
@@ -84,7 +87,7 @@ class CompensationRunner:
         self._slots = defaultdict[str, UndoSlots](partial(UndoSlots, _UNDOS_OF_A_TOOL))
 
     async def undo(self, run: CompensationRun) -> None:
-        """Return when the call's effect is absent. Raises the error of the tool's undo, PersonNeeded and NoAnswer."""
+        """Return once the effect is removed. Raises the undo function's own error, PersonNeeded or NoAnswer."""
         try:
             await retry(partial(self._compensate, run))
         except UndoFailedError as failed:
@@ -98,7 +101,6 @@ class CompensationRunner:
             raise
 
     async def _compensate(self, run: CompensationRun) -> None:
-        """One try of a compensation: find the call whose effect it removes, and take the steps of the module."""
         is_escalated = self._recovery.require_due(run).is_escalated
         if is_escalated and await self._calls.refusal(Escalated(run.call_id, *run.token)) is not None:
             self._recovery.leave_to_a_person(run)
@@ -111,12 +113,12 @@ class CompensationRunner:
         await CompensationAttempt(self._services, self._recovery, self._rollbacks, slots, run, tool, undone).run()
 
     async def _read_success(self, run: CompensationRun) -> UndoneCall:
-        """The succeeded call that this undo call rolls back. Raises PersonNeeded if the log has forgotten it."""
+        """Load the successful call that this undo call rolls back. Raises PersonNeeded if it has expired."""
         success = await self._services.rollback.success_undone_by(CallRef(run.call_id, run.token.incarnation))
         if success is None:
             raise PersonNeeded(WhyNotUndone.FORGOTTEN.value)
         state, call, may_have_inner_calls = success
-        # A fence guard compares the tokens of one call_id. The undo's token must be above that of the success.
+        # A FenceGuard compares tokens per call_id, so the undo's token must be higher than the original call's.
         token = FenceToken(state.incarnation, state.epoch + run.token.epoch)
         effect = _effect_of(replace(run, call_id=state.call_id, token=token, evidence=state.payload), call.labels)
         ref = CallRef(state.call_id, state.incarnation)
@@ -124,9 +126,9 @@ class CompensationRunner:
 
 
 async def _read_given_up(calls: CallLog, run: CompensationRun) -> UndoneCall:
-    """The given-up call that `run` compensates. Raises PersonNeeded if the event that opened it is deleted or damaged.
+    """Load the aborted call that `run` compensates. Raises PersonNeeded if its ToolCall is deleted or corrupt.
 
-    Only that event says whether the call has an old state, which its undo must write back.
+    Only that event shows whether the call saved a previous state, which the undo would have to restore.
     """
     ref = CallRef(run.call_id, run.token.incarnation)
     try:
@@ -137,19 +139,19 @@ async def _read_given_up(calls: CallLog, run: CompensationRun) -> UndoneCall:
 
 
 def _effect_of(run: CompensationRun, labels: dict[str, str]) -> Effect:
-    """The effect for a tool's undo, from a compensation and the labels of its call. The old state comes later."""
+    """Build the argument for the tool's undo. `_close_start_ledger` fills in `before` later."""
     key = run.call_idempotency_key
     return Effect(run.call_id, run.arguments or b"", key, run.evidence, None, of_user(labels), True, run)
 
 
 async def _require_live(recovery: CallRecovery, run: CompensationRun) -> None:
-    """Raise NoAnswer if an operator has closed the call, or a newer epoch goes on."""
+    """Raise NoAnswer if an operator has closed the call or a newer epoch has taken over."""
     await recovery.until_current()
     recovery.live(run)
 
 
 class CompensationAttempt:
-    """One try of the compensation `run`, which removes the effect of `undone`."""
+    """One attempt of the compensation `run`, which removes the effect of `target`."""
 
     def __init__(
         self,
@@ -171,11 +173,11 @@ class CompensationAttempt:
         self._undone = undone
         self._effect = replace(undone.effect, check_last=partial(_require_live, recovery, run))
         self._start: StartEntry | None = None
-        """The claims and the old state of a call with resources."""
+        """The resource claims and saved previous state, if the call has resources."""
         self._tries: Tries | None = None
-        """The final state of the tries, if the call can have several."""
+        """The final state of the tool's attempts, if it can have more than one."""
         self._paused_ms = 0
-        """The time for which the call's deadline has stood still, while its tool waited for an inner undo."""
+        """How far the call's deadline was extended while its tool waited for nested undos."""
         self._is_found = False
         self._looks = 0
         self._look_at_ms: int | None = 0
@@ -201,12 +203,13 @@ class CompensationAttempt:
         if has_started and kind not in (ROLLBACK, TRANSACTION):
             await self._remove_effect(lease)
         if inner_refusal is not None:
-            await lease.until_written()  # the refusal is the next entry of the same ledger
+            # The escalation is recorded in the same ledger, so the lease release must be written first.
+            await lease.until_written()
             raise inner_refusal
         await self._wait_before_ok(lease)
 
     def _new_lease(self) -> UndoLease:
-        """The lease of this undo. If the call has resources, each stage claims them again first."""
+        """Create the undo lease. If the call has resources, they are reclaimed before each stage."""
         claim_resources = None
         if self._start is not None and self._start.claims:
             claim_resources = partial(self._claim_resources, self._start)
@@ -219,15 +222,15 @@ class CompensationAttempt:
         await _require_live(self._recovery, self._run)
 
     def _opened_ms(self, call: UnfinishedCall) -> int:
-        """The log's time of the opening, or the latest that it can have been."""
+        """Return when the call was opened on the log's clock, or an upper bound if that is unknown."""
         if call.opened_ms is None or is_undo(self._run.call_id):
             return self._undone.occurred_ms + HOLD_MAX_MS
         return call.opened_ms
 
-    # ---- 1. to 3. ---------------------------------------------------------------------------------------------------
+    # ---- steps 1 to 3: reconcile, close ledgers, roll back nested calls ----------------------------------------------
 
     async def _end_finishing(self) -> Tries:
-        """End the finishing of the call by keeping its late answer or letting its undo begin. Returns its tries."""
+        """Conclude forward recovery and return the final attempt state. Raises NoAnswer if the call is kept."""
         call = self._recovery.live(self._run)
         ledger = TriesLedger(self._calls, self._undone.ref, first_try(self._opened_ms(call), call.timeouts_ms[0]))
         if is_undo(self._run.call_id):
@@ -237,9 +240,9 @@ class CompensationAttempt:
         return await reconciler.keep_or_let_undo(self._effect)
 
     async def _close_start(self) -> bool:
-        """Close the ledger of the call's start, so that its tool cannot start any more. Returns whether it may have.
+        """Prevent the tool from starting, and return whether it may already have started.
 
-        The old state in that ledger is added to the effect. Raises PersonNeeded if the log may have forgotten it.
+        Also copy the saved previous state into the effect. Raises PersonNeeded if that state may have expired.
         """
         if CLAIMS in self._undone.labels:
             starts = self._calls.ledger(ledgers.start(self._undone.ref))
@@ -253,7 +256,7 @@ class CompensationAttempt:
         return self._own_phase() is not Phase.NOT_STARTED
 
     def _own_phase(self) -> Phase | None:
-        """The phase of the call's tool, if this process has run its only try."""
+        """Return the tool's phase if this process ran its only attempt, otherwise None."""
         own_run = self._services.unfinished.runs.get(self._run.call_id)
         has_several_tries = self._tries is not None and self._tries.begun > 1
         if own_run is None or has_several_tries:
@@ -261,14 +264,15 @@ class CompensationAttempt:
         return own_run.phase
 
     def _may_be_forgotten(self) -> bool:
-        """Whether a ledger of the call can have been forgotten. Then an empty one proves nothing."""
+        """Whether the call's ledgers may have expired, in which case an empty ledger proves nothing."""
         age_ms = self._calls.now_ms() - self._undone.occurred_ms
         return age_ms > self._calls.surely_remembered_ms + self._tool.quiet_ms
 
     async def _roll_back_inner_calls(self, known_here: list[str]) -> PersonNeeded | None:
-        """Undo the inner calls of the call. Returns the refusal for this undo if one of them keeps its effect."""
+        """Undo the nested calls. Return the error to escalate with if one of them cannot be undone."""
         call = self._services.unfinished.calls.get(self._run.call_id)
-        # The first try may have removed the reason of a refusal. More tries would only repeat the alerts.
+        # The first attempt may have removed whatever blocked a nested undo. Further retries would only repeat the
+        # alerts.
         asks_again = call is None or not call.is_refused or call.failures <= 1
         outer = OuterCall(self._undone.ref, self._undone.lineage, LINEAGE in self._undone.labels)
         inner = await self._services.rollback.inner_calls(outer, known_here, asks_again=asks_again)
@@ -279,12 +283,12 @@ class CompensationAttempt:
             self._paused_ms = 0 if heartbeat is None else heartbeat.paused_ms
         return inner.refusal
 
-    # ---- 4. the call's own effect -----------------------------------------------------------------------------------
+    # ---- step 4: undo the call's own effect --------------------------------------------------------------------------
 
     async def _remove_effect(self, lease: UndoLease) -> None:
-        """Follow the rules until the effect is certainly absent: wait, ask `lookup`, or run a stage of the undo.
+        """Wait, run lookups and run undo stages until the effect is certain to be removed.
 
-        Raises PersonNeeded if an effect may stand and the tool has no undo.
+        Raises PersonNeeded if an effect may exist and the tool has no undo.
         """
         done = 0
         while True:
@@ -306,10 +310,6 @@ class CompensationAttempt:
                 await self._recovery.pause(self._run, self._calls.now_ms() + _ASK_AGAIN_MS, math.inf)
 
     def _removal(self, done: int) -> Removal:
-        """The facts from which the rules choose the next step.
-
-        `done` is the last stage of the undo that has succeeded.
-        """
         call = self._recovery.live(self._run)
         tool = self._tool
         given_up_ms = call.given_up_ms or 0
@@ -336,7 +336,7 @@ class CompensationAttempt:
         return self._with_tries(removal, self._tries)
 
     def _with_tries(self, removal: Removal, tries: Tries) -> Removal:
-        """The facts for a call whose ledger of tries says how long one of its requests can still land."""
+        """Add what the attempt ledger shows: how long requests can still take effect, and whether any did."""
         has_other_requests = not removal.has_answer or (tries.begun > 1 and self._tool.idempotent)
         is_absent = tries.ending is Ending.ABSENT and not self._follows_late_result()
         if not is_finishing(self._undone.labels):
@@ -351,7 +351,7 @@ class CompensationAttempt:
         )
 
     def _follows_late_result(self) -> bool:
-        """Whether a late Result has caused this compensation. Only such a Result gives a compensation a second key."""
+        """The initial idempotency key ends in ":compensate", and only a late Result replaces it."""
         return not self._run.idempotency_key.endswith(":compensate")
 
     async def _refuse_after_expired_call(self) -> None:
@@ -361,7 +361,7 @@ class CompensationAttempt:
             raise PersonNeeded(used_keys.WHY_NOT_UNDONE)
 
     async def _refuse_after_equal_call(self) -> None:
-        """Raise PersonNeeded if the undo of a late answer could remove the effect of an equal call made since."""
+        """Raise PersonNeeded if undoing a late result could remove the effect of a later identical call."""
         run = self._run
         if self._start is not None or is_undo(run.call_id) or not self._follows_late_result():
             return
@@ -374,13 +374,14 @@ class CompensationAttempt:
             if equal.at_ms < self._undone.occurred_ms or equal.entry.call_id == run.call_id:
                 break
             later_calls.append(equal.entry.call_id)
+        # Stop if a newer epoch took over during the reads.
         self._recovery.live(run)
         for later in later_calls:
             if await self._calls.has_effect(later) is not False:
                 raise PersonNeeded(f"an equal call was made since ({later}), and the undo could remove its effect")
 
     async def _look(self) -> None:
-        """Ask `lookup` whether the effect has landed. The last stage asks again, so an error does not matter here."""
+        """Check whether the effect has appeared. Errors are ignored, because the final stage checks again."""
         assert self._tool.lookup is not None
         is_refused = False
         with suppress(Exception):
@@ -393,7 +394,7 @@ class CompensationAttempt:
         self._look_at_ms = None if is_refused else self._calls.now_ms() + pause_ms(self._tool, self._looks)
 
     async def _try_stage(self, lease: UndoLease, stage: Stage) -> bool:
-        """Do a stage. Returns False if this process cannot run the undo now: see `Tool.can_undo`."""
+        """Run a stage. Return False if this process cannot run the undo right now (see `Tool.can_undo`)."""
         can_undo = self._tool.can_undo
         with suppress(CannotUndoNow):
             if can_undo is None or await can_undo(self._effect, self._run.call_id):
@@ -402,9 +403,9 @@ class CompensationAttempt:
         return False
 
     async def _run_undo(self, check_last: Work, *, is_last: bool) -> None:
-        """Run the tool's undo once, with the answer that `lookup` finds.
+        """Run the tool's undo once, after looking up the call's result if it is missing.
 
-        Only the last stage may escalate, unless an effect is found that has no undo.
+        Only the final stage may escalate, unless the lookup finds an effect and the tool has no undo.
         """
         tool = self._tool
         effect = replace(self._effect, is_last=is_last)
@@ -425,7 +426,7 @@ class CompensationAttempt:
                     raise
 
     async def _with_lost_answer(self, effect: Effect) -> Effect:
-        """The effect with the answer that `lookup` finds. Raises NoEffect for a refusal that it finds."""
+        """Return `effect` with the result that `lookup` finds. Raises NoEffect if the call definitely failed."""
         if effect.answer is not None or self._tool.lookup is None:
             return effect
         try:
@@ -433,23 +434,27 @@ class CompensationAttempt:
         except NoEffect:
             if self._tries is None or self._tries.begun == 1:
                 raise
-            return effect  # the refusal of a later try says nothing about the first
+            # A refused retry says nothing about the first attempt.
+            return effect
         except Exception:
             if self._tool.undo is None:
                 raise
-            return effect  # an undo can do without the answer
+            # The undo can run without the result.
+            return effect
         self._look_at_ms = None if answer is not None else self._calls.now_ms() + pause_ms(self._tool, 0)
         return replace(effect, answer=answer)
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- completion --------------------------------------------------------------------------------------------------
 
     async def _wait_before_ok(self, lease: UndoLease) -> None:
-        """Wait for what is left before the OK, and let one process send it."""
+        """Wait until it is safe to send the OK. The process that ran the final stage goes first."""
         await lease.do_stage(Stage.LAST, None)
         if self._start is not None:
             await lease.until_written()  # the next call on the resource would wait for an unreleased lease
-            await self._pause_until(lease.doubt_until_ms)  # a failed try of the undo may still land
+            # A request from a failed undo attempt may still take effect.
+            await self._pause_until(lease.doubt_until_ms)
         labels = self._undone.labels
+        # Free the key, so that the next call with it starts a new run.
         if KEY in labels:
             await raise_newest_run(self._calls, labels[KEY], int(labels[KEY_RUN]) + 1)
         if not lease.has_run_last:
@@ -457,6 +462,6 @@ class CompensationAttempt:
         self._recovery.live(self._run)
 
     async def _pause_until(self, until_ms: int) -> None:
-        """Wait until this time of the log's clock. Raises NoAnswer if a newer epoch takes over."""
+        """Sleep until `until_ms` on the log's clock. Raises NoAnswer if a newer epoch takes over."""
         while self._calls.now_ms() < until_ms:
             await self._recovery.pause(self._run, until_ms)

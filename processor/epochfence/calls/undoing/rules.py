@@ -1,13 +1,16 @@
-"""The rules for removing the effect of a given-up call. Nothing here reads a clock or the log.
+"""Pure rules for when to run the undo of an aborted call.
+
+A request can still take effect (*land*) up to `settle` after its deadline, so the undo may run up to three times. Each
+run is a *stage*. `lookup` is the user's function that searches the backend for the effect.
 
 1. A call that certainly had no effect needs no undo.
-2. If the tool has answered, its effect is there, and one undo removes it. But if the author has set `settle`, the
-   effect may follow a late answer, as that of a 202 does. Then the undo runs a last time after `settle`.
-3. Otherwise a request may still land. The undo runs at once, and a last time when no request can land any more.
-4. It runs once in between: when `lookup` finds the effect, or `settle` after the tool has raised.
-5. A tool without an undo needs an operator, unless `lookup` finds nothing at the time of the last undo.
+2. If the tool returned a result, one undo is enough. But if `settle` was set explicitly, the effect may trail a late
+   result, as with HTTP 202, so a final undo runs after `settle`.
+3. Without a result, the undo runs immediately, and a final time once no request can land any more.
+4. It also runs once in between: when `lookup` finds the effect, or `settle` after the tool raised an error.
+5. A call without an undo is escalated, unless `lookup` finds nothing when the final stage is due.
 
-Each run of the undo is a *stage*, and one process at a time runs a stage: see `lease_state`.
+Example: with timeout=30 s and settle=10 s, a tool that raises after 2 s is undone at 2 s, 12 s and 40 s.
 """
 
 from dataclasses import dataclass
@@ -23,11 +26,11 @@ _WORTH_A_STAGE_MS = 5_000
 _RETRY_FIRST_MS = 500
 _RETRY_MAX_MS = 300_000
 _REPORT_WITHIN_MS = 10_000
-"""The time that a process has to report its failed try. After that it may have died, and another one tries."""
+"""How long a process has to report a failed undo before it is presumed dead and another one retries."""
 
 
 class Stage(IntEnum):
-    """The runs of an undo. The numbers are stored in the ledger `undos`."""
+    """The values are stored in the `undos` ledger."""
 
     AT_ONCE = 1
     BETWEEN = 2
@@ -36,7 +39,7 @@ class Stage(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """The facts that a process has about the effect that it is to remove. Times are the log's."""
+    """What a process knows about the effect that it must undo. Timestamps use the log's clock."""
 
     now_ms: int
     has_undo: bool
@@ -45,27 +48,25 @@ class Removal:
     deadline_ms: int
     """The tool may have sent a request until this time."""
     linger_until_ms: int = 0
-    """The first undo waits until this time for a tool that has not ended."""
+    """If the tool is still running, the first undo is delayed until this time."""
     ended_ms: int | None = None
-    """The time at which the tool has raised or answered."""
+    """When the tool returned or raised."""
     other_tries_land_ms: int = 0
-    """A request of another try of a finishing call may land until this time."""
+    """Requests from the call's other attempts may land until this time."""
     has_answer: bool = False
     settles_after_answer: bool = False
     had_no_effect: bool = False
     is_found: bool = False
     """Whether `lookup` has found the effect since the first undo."""
     look_at_ms: int | None = None
-    """The time of the next lookup between the stages. None if another lookup cannot help."""
+    """None if another lookup between the stages cannot help."""
     done: int = 0
-    """The newest stage that is done."""
+    """The latest completed `UndoStage`, or 0."""
     head_start_ms: int = 0
-    """Time that is left to the process which has made the call."""
+    """Extra delay that lets the process that made the call run each stage first."""
 
 
 class UndoAction(Enum):
-    """The next action of a process for an effect."""
-
     DONE = auto()
     ASK_A_PERSON = auto()
     RUN = auto()
@@ -74,7 +75,7 @@ class UndoAction(Enum):
 
 
 class RemovalStep(NamedTuple):
-    """An action. RUN has its `stage`. WAIT lasts until `until_ms`, and the last stage is due at `last_ms`."""
+    """`stage` applies to RUN. `until_ms` and `final_stage_ms` apply to WAIT."""
 
     action: UndoAction
     stage: Stage = Stage.LAST
@@ -83,7 +84,6 @@ class RemovalStep(NamedTuple):
 
 
 def next_step(removal: Removal) -> RemovalStep:
-    """The next step towards an absent effect."""
     if (removal.had_no_effect and not removal.has_answer) or removal.done == Stage.LAST:
         return RemovalStep(UndoAction.DONE)
     if not removal.has_undo and (not removal.has_lookup or removal.has_answer or removal.is_found):
@@ -101,14 +101,14 @@ def next_step(removal: Removal) -> RemovalStep:
 
 
 def _is_worth_a_look(removal: Removal) -> bool:
-    """Whether to ask `lookup` during the wait: the answer is lost, and finding it would change the next step."""
+    """Whether the result is missing, and finding it during the wait would change the next step."""
     if not removal.has_lookup or removal.has_answer:
         return False
     return removal.done == Stage.AT_ONCE or not removal.has_undo
 
 
 def due_times(removal: Removal) -> dict[Stage, int]:
-    """The stages of the undo, each with its time. 0 means at once, for every process."""
+    """Return the due time of each stage. 0 means immediately, with no head start for any process."""
     times = {}
     quiet_ms = max(removal.deadline_ms, removal.ended_ms or 0) + removal.settle_ms
     if removal.has_answer:
@@ -130,9 +130,6 @@ def due_times(removal: Removal) -> dict[Stage, int]:
     return {stage: at_ms and at_ms + removal.head_start_ms for stage, at_ms in times.items()}
 
 
-# ---- lease ----------------------------------------------------------------------------------------------------------
-
-
 class LeaseState(Enum):
     """Whether a process may run a stage now."""
 
@@ -143,34 +140,32 @@ class LeaseState(Enum):
 
 
 def lease_state(newest: UndoLeaseEntry, key: str, stage: Stage, now_ms: int) -> tuple[LeaseState, UndoLeaseEntry]:
-    """The state of a stage by the newest entry of the ledger, and the entry on which a new lease builds.
+    """Return the stage's state according to the newest lease entry, and a template for the next entry.
 
-    A late answer gives the compensation a new `key`, and its stages begin again.
+    A late result gives the compensation a new idempotency `key`, which restarts its stages.
     """
     done = newest.done if newest.key == key else 0
     entry = UndoLeaseEntry(key, done, newest.doubt_until_ms)
     if done >= stage:
         return LeaseState.DONE, entry
+    # Ignore the never-expiring lease that exists only to block 0.3.0 replicas.
     is_leased = now_ms < newest.runs_until_ms < BARS_OLDER_REPLICAS.runs_until_ms
     return (LeaseState.TAKEN if is_leased else LeaseState.FREE), entry
 
 
-# ---- retries --------------------------------------------------------------------------------------------------------
-
-
 def awaits_report(newest: UndoLeaseEntry, try_seq: int, now_ms: int) -> bool:
-    """Whether this try has failed in another process, whose report will begin the call's backoff.
+    """Whether this undo attempt already failed in another process, whose report will start the backoff.
 
-    Without this rule each replica would repeat each try, and each repetition would double the backoff.
+    Without this check every replica would repeat each attempt, and every repeat would double the backoff.
     """
     return try_seq <= newest.failed_try and now_ms < newest.failed_ms + _REPORT_WITHIN_MS
 
 
 def retry_delay_ms(call: CallProgress, timeout_ms: int) -> int:
-    """The backoff after a call's newest failure. Before the call is escalated, it is at most its timeout.
+    """Return the backoff after the latest undo failure. It is capped at `timeout_ms` until the call is escalated.
 
-    It is never longer than the undo has been failing. So it does not grow faster if several replicas report one try, as
-    those of earlier releases do.
+    It is also capped by how long the undo has been failing, so it grows no faster when several replicas report the same
+    attempt, as older releases do.
     """
     if not call.failures:
         return 0

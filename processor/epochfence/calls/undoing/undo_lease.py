@@ -1,12 +1,15 @@
-"""Lets one process at a time run the tool's undo. Otherwise a slow undo could remove the effect of the next call.
+"""A lease that lets only one process at a time run a call's undo.
 
-An undo waits first and checks last:
+Without it, a slow duplicate undo could remove the effect of the next call. An undo may run several times, and each run
+(*stage*) does all its waiting before the final check:
 
-1. It waits for its resources, and for a slot and a thread.
-2. It takes the lease by an entry in the ledger `undos`. The lease lasts as long as a request of the undo can land.
-3. It asks the tool's lookup, which may be slow.
-4. It checks that it still has the lease, and that nobody has closed the call. Then the undo starts at once.
-5. It releases the lease by another entry.
+1. Wait for the call's resources, a concurrency slot and a thread.
+2. Acquire the lease by appending to the call's `undos` ledger. It lasts as long as the undo's request can take effect.
+3. Run the tool's lookup, which may be slow.
+4. Check that the lease is still held and the call is still open, then start the undo immediately.
+5. Release the lease with another entry.
+
+Raising `NoAnswer` ends the compensation attempt without reporting anything. `PersonNeeded` escalates it.
 """
 
 import asyncio
@@ -33,11 +36,11 @@ log = Log()
 
 Work = Callable[[], Awaitable[None]]
 StageFunction = Callable[[Work], Awaitable[None]]
-"""Runs one stage. It awaits its argument, the last check, directly before the tool's undo."""
+"""Runs one stage. It must await its argument, the final check, immediately before calling the tool's undo."""
 
 _SHORTEST_TRY_MS = 120_000
 _RENEW_AFTER_S = 0.25
-"""A lease that is older at the last check is renewed, so that the undo has all of it."""
+"""The final check renews a lease that is older than this, so that the undo gets the full duration."""
 
 
 class _UnconfirmedError(NoAnswer):
@@ -70,18 +73,18 @@ class UndoLease:
         # Most undos have one stage. So the first attempt expects an empty ledger, and does not read it.
         self._expects_no_entry = run.attempt == 1 and claim_resources is None
         self._entries = 0
-        """The number of entries in the ledger, as this process has last read or written it."""
+        """The ledger's length as last seen by this process."""
         self._leased_s = 0.0
         self._ending_last: asyncio.Task[None] | None = None
         self.has_run_last = False
-        """Whether this process has done the last stage. That process sends the OK."""
+        """The process that ran the final stage sends the compensation's OK."""
         self.doubt_until_ms = 0
-        """A failed try of the undo may land until this time."""
+        """A request from a failed undo attempt may take effect until this time."""
 
     async def do_stage(self, stage: Stage, undo: StageFunction | None) -> None:
-        """Run `undo` as this stage, unless a process has done the stage. Without `undo`, only mark it as done.
+        """Run `undo` unless some process has already completed this stage. If `undo` is None, just mark it complete.
 
-        Raises UndoFailedError, PersonNeeded and NoAnswer.
+        Raises UndoFailedError, PersonNeeded or NoAnswer.
         """
         pauses = pauses_s()
         while not self.has_run_last:
@@ -101,12 +104,12 @@ class UndoLease:
                 return
 
     async def until_written(self) -> None:
-        """Wait until the log has the last release. The OK of a call without resources need not wait for that."""
+        """Wait until the final release is in the log. A call without resources can send its OK before that."""
         if self._ending_last is not None:
             await asyncio.shield(self._ending_last)
 
     async def _load_newest(self, call: UnfinishedCall) -> UndoLeaseEntry:
-        """Read the newest entry. The next write succeeds only if no other has come since."""
+        """Read the newest entry, and save the ledger's length for the next compare-and-append."""
         head = None
         if not self._expects_no_entry:
             head = await self._ledger.head()
@@ -118,7 +121,7 @@ class UndoLease:
     async def _run_stage(
         self, call: UnfinishedCall, entry: UndoLeaseEntry, stage: Stage, undo: StageFunction | None
     ) -> bool:
-        """Take the steps of this module. Returns False if the undo has not run, and the ledger must be read again."""
+        """Perform steps 1 to 5. Return False if the undo did not run and the ledger must be reread."""
         if undo is None:
             return await self._write(call, replace(entry, done=stage))
         if self._claim_resources is not None:
@@ -139,7 +142,7 @@ class UndoLease:
         return True
 
     async def _take(self, call: UnfinishedCall, entry: UndoLeaseEntry, margin_s: float = 0) -> bool:
-        """Take or renew the lease. Returns False if another process was first."""
+        """Acquire or renew the lease. Return False if another process won the race."""
         self._leased_s = asyncio.get_running_loop().time()
         until_ms = self._calls.now_ms() + self._lease_ms + round(margin_s * 1000)
         return await self._write(call, replace(entry, runs_until_ms=until_ms))
@@ -151,15 +154,16 @@ class UndoLease:
     async def _check_last(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         """Raise NoAnswer unless the undo may start now.
 
-        A slow check can leave less of the lease than the undo's timeout. It is then repeated with a longer lease, so
-        that the undo also starts on a log that is always slow.
+        A slow check can leave less time on the lease than the undo's timeout. In that case, repeat it with a longer
+        lease, so that the undo eventually starts even if the log is consistently slow.
         """
         margin_s = 0.0
         while True:
             await self._confirm(call, entry, margin_s)
             if self._age_s - margin_s <= max(self._tool.settle_ms / 1000, _RENEW_AFTER_S):
                 return
-            margin_s = min(2 * self._age_s, 2 * margin_s + self._lease_ms / 1000)  # one long pause adds little
+            # Limit the growth, so that a single long stall does not produce a huge lease.
+            margin_s = min(2 * self._age_s, 2 * margin_s + self._lease_ms / 1000)
 
     async def _confirm(self, call: UnfinishedCall, entry: UndoLeaseEntry, margin_s: float) -> None:
         """Raise NoAnswer if the lease is lost, or the undo is no longer wanted."""
@@ -174,19 +178,17 @@ class UndoLease:
         self._recovery.require_wanted(self._run)
 
     async def _is_lost(self) -> bool:
-        """Whether this process stood still for its whole lease, and another one has taken the next."""
+        """Whether this process stalled until its lease expired and another process has taken over."""
         if self._age_s < self._lease_ms / 1000:
             return False
         head = await self._ledger.head()
         return head is not None and head.count != self._entries
 
     async def _run_undo(self, call: UnfinishedCall, entry: UndoLeaseEntry, undo: StageFunction) -> None:
-        """Run the undo within a time limit.
-
-        If it fails, release the lease, and record whether its request may still land.
-        """
+        """Run the undo with a timeout. On failure, release the lease and record whether it may still take effect."""
         try_seq = call.try_seq
-        # An undo that hangs is retried. Each try gets twice the time, so that a slow undo ends too.
+        # A hung undo is retried. The timeout doubles after each failure, so that a merely slow undo eventually
+        # completes.
         most_ms = max(self._lease_ms, _SHORTEST_TRY_MS) << min(call.failures, 10)
         try:
             async with timeout(most_ms / 1000):
@@ -204,7 +206,7 @@ class UndoLease:
             raise UndoFailedError(error) from None
 
     async def _release(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
-        """Record the end of a stage. If another process has taken over meanwhile, log that the undo was too slow."""
+        """Record that a stage is complete. Log an error if the undo was so slow that another process took over."""
         is_accepted = await retry(partial(self._write, call, entry))
         if not is_accepted and not await retry(partial(self._is_next_entry, entry)):
             log.error(
@@ -215,7 +217,7 @@ class UndoLease:
             )
 
     async def _is_next_entry(self, entry: UndoLeaseEntry) -> bool:
-        """Whether a rejected entry is in its place already, from an append whose acknowledgement was lost."""
+        """Whether a rejected entry was in fact written by an earlier append whose acknowledgement was lost."""
         later = await self._ledger.entries(await self._ledger.head(), self._entries)
         return bool(later) and later[0].entry == entry
 
@@ -223,6 +225,7 @@ class UndoLease:
         """Append an entry to the ledger. Returns False if another process has written to it meanwhile."""
         head = await self._ledger.append(entry, expect=self._entries, keep_ms=self._tool.quiet_ms)
         if head is None:
+            # The log does not support ledgers, so keep the lease in memory.
             call.lease = entry
         elif head.accepted:
             self._entries = head.count

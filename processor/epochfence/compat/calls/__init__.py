@@ -1,3 +1,3 @@
-"""Rolling upgrades: replicas of 0.2.0 and 0.3.0 on the same log."""
+"""Supports rolling upgrades, during which replicas of 0.2.0 or 0.3.0 share the log with this version."""
 
 import epochfence.calls  # noqa: F401 - it imports the modules here, so it must begin to load before them

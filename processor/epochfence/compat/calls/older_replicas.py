@@ -1,20 +1,19 @@
-"""Watches the decisions for the mistakes of released versions, whose code cannot change.
+"""Detects, and where possible repairs, incorrect behaviour by replicas of older releases that share the log.
 
-A replica of version 0.2.0 knows nothing of `settle`. It undoes each given-up call of its tools at once, and answers OK.
-A request that lands after that would stay. Nothing in the log stops such a replica, so the maker of the call repairs
-it:
+Version 0.2.0 ignores `settle`, the time for which a timed-out request can still take effect. It undoes an aborted call
+immediately and reports OK, so a request that lands later is never undone. A replica with a shorter `settle` has the
+same problem. The replica that made the call repairs this:
 
-1. The maker sees an OK for a call whose tool has ended without an answer, before the last undo was due.
-2. It lets equal calls know, as it does for a tool that may still answer.
-3. When the call has settled, it reports once more that the outcome is unknown. The fold then sends the undo again.
+1. It sees an OK before the final undo was due, for a call whose tool ended without a result.
+2. It registers the call for duplicate tracking, as it does for a tool that may still return.
+3. After the settle time it reports an unknown outcome again, which makes the processor dispatch another undo.
 
-This also covers a replica whose tool has a shorter `settle`.
+Two other problems cannot be repaired, so every replica that detects one logs an error:
 
-Two other mistakes cannot be repaired, so each replica that reads of one logs an error:
-
-- Version 0.2.0 gives the answer of a success that was rolled back. It reads only the call's own record, and no event
-  changes the record of a success.
-- An older replica undoes a finishing call. Version 0.2.0 ignores the bar, and version 0.3.0 may come before it.
+- Version 0.2.0 replays the result of a call that was rolled back. It reads only the call's own record, which a rollback
+  does not change.
+- A legacy replica undoes an `in_doubt="finish"` call. Version 0.2.0 ignores the `undo_barrier`, and 0.3.0 may start
+  before it is written.
 """
 
 import asyncio
@@ -46,21 +45,21 @@ Work = Coroutine[Any, Any, None]
 
 _CLOCKS_DIFFER_MS = 500
 _NEWS_MS = 24 * 3_600_000
-"""A start without a journal reads the whole log. It reports only the mistakes of this last time."""
+"""Only problems this recent are reported, because a process without a journal rereads the whole log at startup."""
 _MOST_UNDO_CALLS = 10_000
 
 
 class OlderReplicas:
-    """Give `work_after` each decision, before `unfinished` takes it."""
+    """Pass each decision to `check_decision` before `open_calls` receives it."""
 
     def __init__(self, calls: CallLog, unfinished: OpenCalls) -> None:
         self._calls = calls
         self._unfinished = unfinished
         self._undo_calls: BoundedDict[str, int] = BoundedDict(_MOST_UNDO_CALLS)
-        """The newest calls that roll back a success of this agent, each with the time of its fence."""
+        """When each of this agent's recent undo calls was fenced, which is when its rollback started."""
 
     def work_after(self, found: CommittedDecision) -> Work | None:
-        """Take a decision. Returns the work that repairs or reports a mistake, if the decision may show one."""
+        """If the decision may indicate a problem, return a coroutine that repairs or reports it."""
         decision = found.decision
         if decision.event is EventType.TIMEOUT:
             self._note_undo_call(found)
@@ -84,10 +83,8 @@ class OlderReplicas:
     def _is_news(self, found: CommittedDecision) -> bool:
         return self._calls.now_ms() - found.timestamp_ms < _NEWS_MS
 
-    # ---- a call that was closed before it had settled ---------------------------------------------------------------
-
     async def _reopen(self, call: UnfinishedCall, run: Run) -> None:
-        """Take the steps 2 and 3."""
+        """Trigger another undo after the settle time (steps 2 and 3 above)."""
         log.error(
             "another replica has closed a call before its requests could land. This replica asks for the undo again",
             call_id=call.call_id,
@@ -103,26 +100,25 @@ class OlderReplicas:
         )
         await retry(lambda: calls.connection.append(event))
 
-    # ---- the answer of a success that was rolled back ----------------------------------------------------------------
-
     def _note_undo_call(self, found: CommittedDecision) -> None:
         call_id = found.decision.call_id
         if found.decision.verdict is Verdict.FENCE and is_undo(call_id) and call_id in self._unfinished.calls:
             self._undo_calls.setdefault(call_id, found.timestamp_ms)
 
     def _work_after_repetition(self, found: CommittedDecision) -> Work | None:
-        """The decision shows a success to a ToolCall. Version 0.2.0 takes the answer of a conflict only for a key."""
+        """Check whether a repeated ToolCall was given the result of a call that has been rolled back."""
         decision = found.decision
         taken_back_ms = self._undo_calls.get(undo_id(decision.call_id))
         if taken_back_ms is None or found.timestamp_ms < taken_back_ms or not self._is_news(found):
             return None
         kind = kind_of(decision.call_id)
+        # Version 0.2.0 accepts the result of a conflicting call only if the call has a key.
         if kind == "key" or (kind == "step" and decision.reason is Reason.DUPLICATE):
             return self._report_answer(decision)
         return None
 
     async def _report_answer(self, decision: Decision) -> None:
-        """Later versions look for the undo before they answer. Their requests have labels."""
+        """Log an error if the request has no labels, which identifies 0.2.0. Later versions check for a rollback."""
         with suppress(EpochfenceError):
             request = await self._calls.tool_call(decision.call_id, decision.input.offset)
             if not request.labels:
@@ -132,10 +128,8 @@ class OlderReplicas:
                     what_to_do="end the replicas of 0.2.0, and make the call again if its caller relies on it",
                 )
 
-    # ---- the undo of a finishing call -------------------------------------------------------------------------------
-
     async def _report_undo(self, call: UnfinishedCall) -> None:
-        """This version bars the older replicas and writes an ending, before it lets an undo begin."""
+        """Log an error unless the undo came from this version, which writes the barrier and an outcome first."""
         ref = CallRef(call.call_id, call.token.incarnation)
         with suppress(EpochfenceError):
             has_ending = await stored_ending(self._calls, ref) is not None
