@@ -1,10 +1,16 @@
-"""Translates the messages of LangChain for `history.rules` and `restoring`.
+"""Restore lost tool calls and add notices to a LangChain message history.
 
-A middleware cannot call the hooks of another one. So a restored answer takes the way of every other answer:
+A call is *lost* if the log has it but the history lacks its result, as after a crash. A restored result must pass
+through all other middleware (for redaction, say), but one middleware cannot invoke another's hooks. So the result is
+replayed through the graph:
 
-1. The model's node does not ask the model. It returns a *carrier*, a message with the lost calls.
-2. The graph sends these calls to its tools. The fence lets each give its recorded answer, within all other middleware.
-3. The model's node runs again. It moves the answers that belong in place, adds the note, and asks the model.
+1. Instead of calling the model, the model node returns a *replay message*: an AIMessage that requests the lost calls.
+2. The graph routes them to the tools. Each fenced tool returns its recorded result without running.
+3. The model node runs again, reorders the messages (see `rules`), adds the notice and calls the model.
+
+A result is restored *in place* if the history still has the original call. The *bookmark* is a cursor into the
+conversation's log, saved in the graph state and on each model reply. `History` describes the messages to the
+`restoring` module, which returns the additions as `Restored`.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -47,14 +53,16 @@ with extra("langchain"):
 Translated: TypeAlias = Message[Any]
 
 ANSWERED = "epochfence_answered"
-"""Marks a tool's message that has come through the fence."""
+"""Metadata key on a ToolMessage that passed through the fence."""
 
 NO_FENCED_CALL = "epochfence_no_fenced_call"
-"""Marks such a message if its tool has called no fenced function, as after a denial within the tool."""
+"""Also set if the tool called no fenced function, for example because the user denied it inside the tool."""
 
 _CARRIED = "epochfence_restored"
-"""Marks a carrier. Its value has, for each tool_call_id, the call's `note`, whether it is answered `in_place`, and its
-call_id as `success` if it has an answer."""
+"""Metadata key on a replay message. Its value maps each tool_call_id to a dict:
+
+"note" (the notice text), "in_place", "success" (the call_id, if it succeeded) and "closed" (`MissedCall.is_closed`).
+"""
 
 _MOST_AGENTS = 1024
 _SPEAKERS = {
@@ -65,8 +73,10 @@ _SPEAKERS = {
 }
 
 _ON_THEIR_WAY: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
-"""For each agent between the steps 1 and 3, the calls of its carrier by their tool_call_ids. The graph's state must not
-have their answers before the hooks have run."""
+"""Calls between steps 1 and 3, by fence, agent and tool_call_id.
+
+They are held here because their results must not enter the graph state before the hooks have run.
+"""
 
 _SENT_BY_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
 _RUNS_THAT_HAVE_ASKED: "WeakSet[object]" = WeakSet()
@@ -76,7 +86,7 @@ _RUNS_THAT_HAVE_ASKED: "WeakSet[object]" = WeakSet()
 
 
 class ModelNodeRun:
-    """One run of the model's node. Give `accept` the additions for `history`, and then use the other methods."""
+    """One execution of the model node. Fetch the additions for `history` and pass them to `set_additions` first."""
 
     def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
         self._stored = _converted(messages_of(state))
@@ -85,22 +95,24 @@ class ModelNodeRun:
         self._on_their_way = _ON_THEIR_WAY.setdefault(fence, BoundedDict(_MOST_AGENTS))
         self._agent = _agent_of(config)
         self._refused: list[BaseMessage] = []
-        """The restored messages that the provider has refused."""
+        """Restored messages that the model provider rejected."""
         self._run = _present_run()
         begins_run = self._run not in _RUNS_THAT_HAVE_ASKED
         bookmark = _bookmark_in(state)
         if begins_run and TurnIds.of_run(config.get("configurable"), None):
-            bookmark = None  # an edit may have removed messages that the state's own bookmark has seen
+            # Use the bookmark on the messages: an edit may have removed some that the state's bookmark covers.
+            bookmark = None
         history = _history_of(self._stored, bookmark, config, tools, self._settled)
-        if not begins_run:  # a user's decision always resumes the graph
+        # A user's denial resumes the graph as a new run, so it can only precede a run's first request.
+        if not begins_run:
             history = replace(history, bypassed=())
         self.history = replace(history, begins_run=begins_run and not self._at_open_end(MessageKind.RESTORED))
         self.found = Restored()
         self._lacks_nothing = False
-        """Whether the model can read the stored messages as they are."""
+        """Whether the stored messages can be sent as they are."""
 
     def accept(self, found: Restored) -> None:
-        """Take the additions. The calls of earlier turns that a carrier has just brought still need their notes."""
+        """Store the additions, plus the notices still due for calls that were just replayed."""
         notes = _notes_of(self._at_open_end(MessageKind.EARLIER))
         said = "\n".join(self.history.said) if notes else ""
         linking = _notes_of(self._at_open_end(MessageKind.RESTORED), only_closed=True)
@@ -116,15 +128,17 @@ class ModelNodeRun:
         return unstreamed(HumanMessage(text) if role == "user" else AIMessage(text), self._config)
 
     def carrier(self, ending_the_run: Collection[str] = ()) -> AIMessage | None:
-        """Step 1: the message that sends the lost calls through the tools, or None if there is nothing to send.
+        """Step 1: return the replay message, or None if there is nothing to replay.
 
-        A call is sent once. Its answer is left out if it comes back without one, or if its tool would end the run.
+        Each call is replayed at most once. If that yields no result, or if its tool would end the run, the model gets a
+        description of the call instead of the result.
         """
         sent = self._on_their_way.get(self._agent, {})
         tried: Collection[str] = sent
         run = find_exclusive_run(self._config)
         if run is not None:
-            # The others are on their way in a superseded run. After an interrupt, the state ends with their answers.
+            # Ignore replays started by a superseded run. Count this run's own, and those whose results are the last
+            # messages in the state, as happens after an interrupt.
             answers: Any = takewhile(lambda message: message.type == "tool", reversed(self._stored))
             tried = sent.keys() & {*_SENT_BY_RUN.get(run, ()), *(answer.tool_call_id for answer in answers)}
         lost = [call for call in (*self.found.in_place, *self.found.calls) if call.tool_call_id not in tried]
@@ -138,7 +152,7 @@ class ModelNodeRun:
         return _carrier_of(calls, self.found.in_place)
 
     def completed(self, messages: Sequence[Any]) -> list[Any]:
-        """Step 3: the messages for the model. `messages` are the stored ones, or a middleware's choice of them."""
+        """Step 3: return the messages to send. Other middleware may have filtered `messages`."""
         if self._lacks_nothing and _are_same(messages, self._stored):
             return list(messages)
         messages = _converted(messages)
@@ -147,7 +161,7 @@ class ModelNodeRun:
         return [*messages[:settled], *self._arranged(messages[settled:])]
 
     def _arranged(self, unsettled: Sequence[BaseMessage]) -> list[Any]:
-        """The newest messages with their additions, as the model reads them."""
+        """Merge the additions into the messages after the stable prefix."""
         translated = _translated(unsettled)
         kept = [message for message in translated if not _is_among(message.item, self._refused)]
         bridge = Message(MessageKind.BRIDGE, unstreamed(AIMessage(history_rules.BRIDGE), self._config))
@@ -155,7 +169,7 @@ class ModelNodeRun:
         return list(map(_item_of, arranged))
 
     def give_up_restored_calls(self) -> bool:
-        """Tell the restored calls by a note, after a provider has refused them. False if there are none."""
+        """Replace restored calls with a notice after the provider rejected them. Return False if that is impossible."""
         restored = self._at_open_end(MessageKind.RESTORED, MessageKind.EARLIER)
         if self._refused or not self._can_be_edited or not (restored or self.found.calls):
             return False
@@ -165,7 +179,7 @@ class ModelNodeRun:
         return True
 
     def finish(self) -> list[Any]:
-        """End the request. Returns the update that makes the stored messages equal to those that the model has read."""
+        """Return the state update that makes the stored messages match what the model received."""
         self._on_their_way.pop(self._agent, None)
         if self._run is not None:
             _RUNS_THAT_HAVE_ASKED.add(self._run)
@@ -175,6 +189,7 @@ class ModelNodeRun:
             return []
         old = self._stored[self._settled :]
         new = self._arranged(old)
+        # The reducer can only replace by id or append, so reordering means rewriting the entire list.
         if [message.id for message in old] != [message.id for message in new[: len(old)]]:
             return [
                 unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config),
@@ -186,11 +201,11 @@ class ModelNodeRun:
 
     @property
     def _can_be_edited(self) -> bool:
-        """The reducer `add_messages` gives each message an id. A reducer such as `operator.add` can only append."""
+        """Whether the reducer is `add_messages`, which assigns ids. Others, like `operator.add`, can only append."""
         return all(message.id for message in self._stored[self._settled :])
 
     def _additions(self, messages: list[Translated]) -> list[Translated]:
-        """All that a history lacks at step 3, in the order in which it could be appended."""
+        """Build the results, bridge, notice and calls still missing at step 3, in append order."""
         in_place = {call.tool_call_id: call for call in self.found.in_place}
         added: list[BaseMessage] = []
         for asked in reversed(history_rules.unanswered(messages)):
@@ -213,7 +228,7 @@ class ModelNodeRun:
 
 
 def _present_run() -> object:
-    """An object that stands for one run of a graph, which has no id. None outside of a graph."""
+    """Identify the graph run by its stream writer, as runs have no id. Return None outside a graph."""
     try:
         return get_stream_writer()
     except (KeyError, RuntimeError):
@@ -221,7 +236,7 @@ def _present_run() -> object:
 
 
 def is_carried(state: Any, tool_call_id: str | None) -> bool:
-    """Step 2: whether a tool call is a carrier's. Then its tool must not run."""
+    """Step 2: return whether a tool call comes from a replay message, in which case the tool must not run."""
     for message in reversed(messages_of(state)):
         if any(call["id"] == tool_call_id for call in getattr(message, "tool_calls", ())):
             return _CARRIED in message.response_metadata
@@ -229,12 +244,12 @@ def is_carried(state: Any, tool_call_id: str | None) -> bool:
 
 
 def carried_call(fence: Fence, config: RunnableConfig, tool_call_id: str | None) -> MissedCall | None:
-    """Step 2: the call with its answer. None if another process has made the carrier."""
+    """Step 2: return the call with its recorded result, or None if another process started the replay."""
     return _ON_THEIR_WAY.get(fence, BoundedDict(0)).get(_agent_of(config), {}).get(tool_call_id or "")
 
 
 def _by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
-    """The calls of earlier turns need a carrier of their own, because they stand at another place."""
+    """Split earlier-turn from current-turn calls, which go on opposite sides of the user message."""
     earlier = [call for call in calls if call.is_earlier]
     present = [call for call in calls if not call.is_earlier]
     return [group for group in (earlier, present) if group]
@@ -270,7 +285,6 @@ def _answer(name: str, tool_call_id: str, text: str, *, is_error: bool) -> ToolM
 
 
 def _are_same(messages: Sequence[Any], others: Sequence[Any]) -> bool:
-    """Whether both have the same objects in the same order."""
     return len(messages) == len(others) and all(map(is_, messages, others))
 
 
@@ -278,11 +292,11 @@ def _is_among(message: BaseMessage, others: Sequence[BaseMessage]) -> bool:
     return any(message.id == other.id for other in others)
 
 
-# ---- messages -------------------------------------------------------------------------------------------------------
+# ---- message conversion ----------------------------------------------------------------------------------------------
 
 
 def messages_of(state: Any) -> Sequence[Any]:
-    """The messages of a graph's state, which may be a list, a dict or an object."""
+    """Return the messages of a graph state, which may be a list, a dict or an object."""
     if isinstance(state, list):
         return state
     if isinstance(state, Mapping):
@@ -291,7 +305,10 @@ def messages_of(state: Any) -> Sequence[Any]:
 
 
 def with_repairs(state: Mapping[str, Any], requested: Sequence[BaseMessage]) -> Mapping[str, Any]:
-    """The state as `create_agent` will store it. It has answered the calls with broken JSON only in its request."""
+    """Return the state with the error results for calls whose arguments were invalid JSON.
+
+    `create_agent` has added these to the model request, but has not stored them yet.
+    """
     stored = messages_of(state)
     if stored == requested:
         return state
@@ -317,14 +334,15 @@ def _converted(messages: Sequence[Any]) -> list[BaseMessage]:
 
 
 def _number_settled(messages: Sequence[Any]) -> int:
-    """How many of the oldest messages need no translation, because `finish` has stored them as the model read them.
+    """Count the leading messages that `finish` already stored in final order, so that they can be skipped.
 
-    These are all before the newest reply with a bookmark, unless the program has broken their order since.
+    These precede the last reply that has a bookmark. Return 0 if the application has since broken their order.
     """
     marked = (at for at in reversed(range(len(messages))) if messages[at].response_metadata.get(BOOKMARK))
     settled = next(marked, 0)
     waiting: list[str] = []
-    for fields in map(vars, islice(messages, settled)):  # an attribute of a pydantic model takes longer to read
+    # vars() is faster than attribute access on a Pydantic model.
+    for fields in map(vars, islice(messages, settled)):
         kind = fields["type"]
         if kind == "tool" and fields["tool_call_id"] in waiting:
             waiting.remove(fields["tool_call_id"])
@@ -373,7 +391,7 @@ def _plain(message: BaseMessage) -> Translated:
 
 
 def _rest_of_carrier(carrier: AIMessage, later: Sequence[BaseMessage]) -> list[Translated]:
-    """A carrier keeps only the answered calls that the history does not have in another place."""
+    """Drop the calls that got no result or were restored in place. Return [] if none remain."""
     answered = set()
     for message in later:
         if isinstance(message, AIMessage):
@@ -391,7 +409,7 @@ def _rest_of_carrier(carrier: AIMessage, later: Sequence[BaseMessage]) -> list[T
 
 
 def _is_restored_answer(message: ToolMessage) -> bool:
-    """An error of other middleware, such as a user's refusal, says nothing about a call that was done long ago."""
+    """Exclude errors from other middleware, such as a denial: they say nothing about a call that already ran."""
     return message.status != "error" or ANSWERED in message.response_metadata
 
 
@@ -410,11 +428,11 @@ def _item_of(message: Translated) -> Any:
     return message.item.model_copy(update={"content": [*content, {"type": "text", "text": message.note}]})
 
 
-# ---- the history ----------------------------------------------------------------------------------------------------
+# ---- building a History ----------------------------------------------------------------------------------------------
 
 
 def history_of(state: Any, config: RunnableConfig) -> History:
-    """The bookmark is in the state, and on the model's message. A subgraph or a client may keep only the messages."""
+    """Describe a graph state. If a subgraph or client kept only the messages, use the bookmark stored on them."""
     return _history_of(_converted(messages_of(state)), _bookmark_in(state), config, None, 0)
 
 
@@ -438,6 +456,7 @@ def _history_of(
 
     names = {call["id"]: call["name"] for message in since for call in getattr(message, "tool_calls", ())}
     namespace = _namespace_of(config)
+    # Treat the calls of parallel agents as answered, so that they are not restored into this history.
     answered = [(tool_call_id, name) for other, tool_call_id, name in calls_of_step(config) if other != namespace]
     for message in since:
         if isinstance(message, ToolMessage) and not history_rules.is_stand_in(message.text):
@@ -469,7 +488,7 @@ def _list_texts(stored: Sequence[Any], settled: int, newer: Sequence[Any]) -> li
 
 
 def _list_tool_call_ids(stored: Sequence[Any], settled: int, newer: Sequence[Any]) -> list[str]:
-    """Each call among the settled messages has its answer."""
+    """List all tool_call_ids. In the stable prefix every call has a result, so the results supply the ids."""
     ids = [message.tool_call_id for message in stored[:settled] if message.type == "tool"]
     replies = [message for message in newer if isinstance(message, AIMessage)]
     return ids + [call["id"] or "" for reply in replies for call in reply.tool_calls]
@@ -481,7 +500,6 @@ def _list_calls(stored: Sequence[Any]) -> list[tuple[str, str]]:
 
 
 def turn_in(state: Any, config: RunnableConfig) -> Turn | None:
-    """The newest turn of a graph's state. A middleware's summary has the role of the user, but its id names no turn."""
     try:
         messages = _converted(messages_of(state))
     except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
@@ -492,6 +510,7 @@ def turn_in(state: Any, config: RunnableConfig) -> Turn | None:
 def _turn_of(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None:
     newest = list(islice(_exchanges_newest_first(messages), 2))
     request = next((message.item for message in newest if message.kind is MessageKind.USER), None)
+    # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
     own_id = None if request is None or "lc_source" in request.additional_kwargs else request.id
     ids = TurnIds.of_run(config.get("configurable"), own_id, find_exclusive_run(config))
     turn = turn_of_messages(newest[::-1], _CONTENT, ids)
@@ -501,13 +520,12 @@ def _turn_of(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None
 
 
 def find_exclusive_run(config: RunnableConfig) -> ExclusiveRun | None:
-    """The state of the graph's run, if its config makes it exclusive."""
     options = config.get("configurable", {})
     return find_run(thread_of(config), str(options["turn"])) if is_exclusive(options) else None
 
 
 def _exchanges_newest_first(messages: Sequence[BaseMessage]) -> Iterator[Translated]:
-    """The user's messages, and the model's last reply to each."""
+    """Yield each user message and the model's last reply to it, newest first."""
     has_reply = False
     for message in reversed(messages):
         kind = _SPEAKERS.get(message.type)
@@ -531,7 +549,7 @@ _CONTENT = ContentReader[Any](_text_of, _attachments_of, lambda message: message
 
 
 def _restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:
-    """The call_ids of the successes that a carrier has brought into the history."""
+    """Return the call_ids of successful calls that were replayed into the history."""
     successes = set()
     for message in stored:
         for tool_call_id, facts in message.response_metadata.get(_CARRIED, {}).items():
@@ -545,6 +563,7 @@ def _may_deny(answer: ToolMessage) -> bool:
 
 
 def _answers_to(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
+    """Return the contents of a call's results, or [] if all are known to come from a fenced call."""
     answers = [one for one in messages if isinstance(one, ToolMessage) and one.tool_call_id == tool_call_id]
     if not any(map(_may_deny, answers)):
         return []
@@ -552,7 +571,6 @@ def _answers_to(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]
 
 
 def with_bookmark(message: Any, bookmark: str | None) -> Any:
-    """The model's message with the bookmark in its metadata."""
     if bookmark is None or not isinstance(message, AIMessage):
         return message
     return message.model_copy(update={"response_metadata": message.response_metadata | {BOOKMARK: bookmark}})
@@ -562,7 +580,6 @@ def with_bookmark(message: Any, bookmark: str | None) -> Any:
 
 
 def thread_of(config: RunnableConfig) -> str | None:
-    """The id of the conversation."""
     thread = config.get("configurable", {}).get("thread_id")
     if thread is None:
         return None
@@ -570,7 +587,7 @@ def thread_of(config: RunnableConfig) -> str | None:
 
 
 def _namespace_of(config: RunnableConfig) -> str:
-    """The path of the subgraph whose node has this config. It is empty for the outermost graph."""
+    """Return the path of the node's subgraph, or "" for the root graph."""
     return config.get("configurable", {}).get("checkpoint_ns", "").rpartition("|")[0]
 
 
@@ -579,12 +596,12 @@ def _agent_of(config: RunnableConfig) -> tuple[str | None, str]:
 
 
 def record_call(config: RunnableConfig, tool_call_id: str, name: str) -> None:
-    """Agents that run side by side share the thread. The call of one is not missing from the history of another."""
+    """Register a call so that parallel agents on the same thread do not treat it as lost."""
     calls_of_step(config).append((_namespace_of(config), tool_call_id, name))
 
 
 def calls_of_step(config: RunnableConfig) -> list[tuple[str, str, str]]:
-    """The namespace, id and tool of each call that the subgraphs of the outermost graph's step have made so far."""
+    """Return the (namespace, tool_call_id, tool) of each subgraph call so far in the root graph's current step."""
     step = config.get("configurable", {}).get("checkpoint_map", {}).get("")
     if _namespace_of(config) and step and current_model_call() is None:
         return _calls_of_step(thread_of(config), step)
@@ -593,4 +610,5 @@ def calls_of_step(config: RunnableConfig) -> list[tuple[str, str, str]]:
 
 @lru_cache(maxsize=4096)
 def _calls_of_step(thread: str | None, checkpoint_id: str) -> list[tuple[str, str, str]]:
+    """Return one mutable list per step. The cache serves as a bounded defaultdict."""
     return []

@@ -1,4 +1,8 @@
-"""Finds the ExclusiveRun of a LangGraph run. A run has no id, but it shares one RunControl with its subgraphs."""
+"""Associate an `ExclusiveRun` with each LangGraph run.
+
+An exclusive run supersedes older runs of its conversation, so all nodes of a run must share one such object. LangGraph
+runs have no id, but a run shares one RunControl with its subgraphs, which serves as the key.
+"""
 
 from collections import deque
 from threading import Lock
@@ -13,14 +17,14 @@ with extra("langchain"):
 _LOCK = Lock()
 _RUNS: WeakValueDictionary[object, ExclusiveRun] = WeakValueDictionary()
 
-# A RunControl allows no weak reference. So a run is kept by the stream writer of each graph that has used it, and
-# between two subgraphs with their own writers by being recent.
+# RunControl cannot be weakly referenced, so these two keep the values of _RUNS alive. A run lives as long as the stream
+# writer of any graph that used it. The deque covers the gap between subgraphs with separate writers.
 _BY_WRITER: WeakKeyDictionary[object, set[ExclusiveRun]] = WeakKeyDictionary()
 _RECENT: deque[ExclusiveRun] = deque(maxlen=4096)
 
 
 def find_run(thread: str | None, turn: str) -> ExclusiveRun | None:
-    """The same object in each node of the running graph. None outside of a graph."""
+    """Return the running graph's ExclusiveRun, or None outside a graph."""
     try:
         runtime = get_runtime()
     except (KeyError, RuntimeError):

@@ -1,4 +1,4 @@
-"""Keeps the fence's changes of a history out of LangGraph's streams, which applications show to their users.
+"""Hide epochfence's history edits from LangGraph's streams, which applications show to their users.
 
 LangGraph has no option for this, so both functions use its internals. If those change, only the streams are affected.
 """
@@ -15,7 +15,7 @@ with extra("langchain"):
     from langchain_core.runnables import RunnableConfig
 
 _SEND = "__pregel_send"
-"""The function in a task's config through which its node writes to the graph's channels."""
+"""Config key of the function that a node uses to write to the graph's channels."""
 _RETURN = "__return__"
 """If a task writes to this channel, the stream shows that value in place of its other writes."""
 _NOT_STATE = ("__", "branch:", "join:")
@@ -31,9 +31,9 @@ def unstreamed(message: Any, config: RunnableConfig) -> Any:
 
 
 def hide_from_updates(changes: Sequence[Any], stored: Sequence[Any], task_config: RunnableConfig) -> None:
-    """Let `stream_mode="updates"` show only those `changes` that are new calls and answers. The state gets them all.
+    """Limit `stream_mode="updates"` to the new calls and results in `changes`. The state still gets everything.
 
-    The reducer can insert a message only if the node writes the whole history again.
+    To insert a message, the node must rewrite the entire history, which would otherwise be streamed again.
     """
     configurable = task_config.get("configurable", {})
     send = configurable.get(_SEND)
@@ -51,6 +51,7 @@ def hide_from_updates(changes: Sequence[Any], stored: Sequence[Any], task_config
                 shown.setdefault(channel, []).extend(one for one in messages if getattr(one, "id", None) not in hidden)
             elif not channel.startswith(_NOT_STATE):
                 shown[channel] = value
+        # Write `visible` only once. Later calls update the same dict in place.
         send([*writes, (_RETURN, shown)] if is_first and shown else writes)
 
     configurable[_SEND] = send_and_show

@@ -1,7 +1,18 @@
-"""The calls of a conversation in an agent's words. This is the one place that turns `Unseen` into words.
+"""Find what a model has missed about its tool calls, and format it for the adapters.
 
-A model learns of a call in one of two forms. A `MissedCall` has an answer or an error, and is restored as a call.
-`News` is a sentence for a note. The adapters know these two forms, and not the reasons for them.
+Before each model request, `MissedCallsReader` compares the chat history with the conversation's ledger (its append-only
+list of calls), starting at the *bookmark*, a cursor saved with the history. It reports:
+
+- a `MissedCall` for each call whose result is *lost* (not in the history). For example, `book(seat=12)` succeeded and
+  the process crashed before saving the result.
+- a `PendingUpdate` for each call whose state changed since the model last saw it, such as an undone booking.
+
+The reader uses these fields of a ledger entry:
+
+- "path": the model tool calls that enclose the fenced call (`CallPath`). Each sub-agent adds one.
+- "direct": whether the fenced call is itself the last call in the path, rather than made by its code.
+- "inside": the path length at the innermost enclosing fenced tool, or 0 if there is none.
+- "outer": the call_id of the parent tool call or transaction.
 """
 
 import json
@@ -47,26 +58,27 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import is_finishing
 
 IsKnown = Callable[[str, str], bool]
+"""Takes a tool_call_id and a tool name, and returns whether the history has a result for that call."""
 Path = Sequence[Sequence[str]]
-"""For each model's call around a fenced call, outermost first: its short name, its tool_call_id and its tool."""
+"""One (site id, tool_call_id, tool name) per enclosing model call, outermost first. A site id is a short hash."""
 
 _EXCERPT = 2_000
 _OF_A_STEP = " That was earlier in this conversation. Do not repeat it for the same request."
-"""The fence does not know the turn of a step."""
+"""Calls made in `fence.step` have no turn, so the advice must suit both a retry and a new request."""
 
 
 def knows_all(_tool_call_id: str, _name: str) -> bool:
-    """The default `IsKnown`, which leaves it to the fence to tell which calls of steps are lost."""
+    """The default `IsKnown`. With it, the fence's own tracking decides which `fence.step` calls are lost."""
     return True
 
 
 @dataclass(frozen=True)
 class MissedCall:
-    """A call that the history lacks, and whose effect stands or may stand.
+    """A call that is missing from the history and whose effect exists or may exist.
 
-    `name` and `tool_call_id` are the model's. `error` is None if the call has an `answer`. `is_direct` is False for a
-    call within another tool or a sub-agent: the model has not asked for it, so it is told by `note`. That has no text
-    of the answer or the arguments.
+    `name` and `tool_call_id` are as the model sent them. Either `answer` holds the tool's result or `error` is set.
+    `note` describes the call without any strings from its result or arguments. `is_direct` is False for a call made
+    inside another tool or a sub-agent; the model never requested it, so report it through `note`.
     """
 
     call_id: str
@@ -79,28 +91,30 @@ class MissedCall:
     is_direct: bool
     note: str
     is_earlier: bool = False
-    """Whether it was made before the user's newest message. It must not be shown as the answer to that."""
+    """Whether it predates the latest user message. If so, do not present it as the response to that message."""
     is_closed: bool = False
-    """Whether the history has the call at another place, where it does not count. A note then links the two."""
+    """Whether the history has the call elsewhere, e.g. with a result such as "Stopped". A notice links the two."""
 
 
 class Audience(Enum):
-    """The histories that need a piece of news."""
+    """Which histories should receive an update."""
 
     EVERY = auto()
     HAS_CALL = auto()
-    """A history that has the call, or a note about it."""
+    """Those that contain the call or a notice about it."""
     HAS_NOTE = auto()
-    """A history that has a note about the call."""
+    """Those that contain a notice about the call."""
 
 
 @dataclass(frozen=True)
 class News:
-    """A sentence about a call. It ends with the call's `mark`.
+    """A one-line update on a call's state.
 
-    `note` has no text of the arguments. `for_a_tool` has them, and may stand only in a tool's answer. `tool_call_id`
-    names the model's call which has made this call, or None. `answered` is the call with its answer, if the news is
-    that a call under way is done. A history that can restore that call needs no note.
+    - `tool_call_id`: the model call that led to it, if any.
+    - `mark`: the tag that ends both texts, such as "(call 1a2b3c4d)".
+    - `note`: the text with string arguments redacted.
+    - `for_a_tool`: the unredacted text, allowed only in a tool result.
+    - `answered`: set if a pending call has succeeded. Restoring this call makes the notice unnecessary.
     """
 
     call_id: str
@@ -114,26 +128,26 @@ class News:
 
 @dataclass(frozen=True)
 class Missed:
-    """The news that a model must get before it is asked again. Store `bookmark` with the history."""
+    """Everything to report to the model before its next request. Store `bookmark` with the history."""
 
     bookmark: str | None = None
     calls: list[MissedCall] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    """The sentences of `news` that every history needs."""
+    """The updates in `news` that apply to every history."""
     corrections: dict[str, str] = field(default_factory=dict)
-    """The mark of a call -> a sentence of `news` that a history needs only if it has the mark."""
+    """The other updates, by call tag. Each applies only to a history that contains its tag."""
     news: list[News] = field(default_factory=list)
     of_earlier_tries: list[MissedCall] = field(default_factory=list)
-    """For an adapter: the standing successes of the present turn, if this request begins a retry."""
+    """For adapters, when a turn is retried: the successful calls of its earlier attempts that are still in effect."""
 
     @property
     def text(self) -> str:
-        """All of it as one note. It is empty if there is nothing to tell."""
+        """The missed calls and `notes` as one string, empty if there is nothing to report."""
         return "\n".join([*(call.note for call in self.calls), *self.notes])
 
 
 class ListedCall(NamedTuple):
-    """A call of a conversation. `name` and `tool_call_id` are the model's, and empty for a call of the program."""
+    """A call in a conversation. `name` and `tool_call_id` come from the model, and are empty for application calls."""
 
     call_id: str
     tool: str
@@ -141,14 +155,17 @@ class ListedCall(NamedTuple):
     tool_call_id: str
     arguments: dict[str, Any]
     stands: bool
-    """Whether its effect stands or may stand."""
+    """Whether its effect exists or may exist."""
     outer: str | None
-    """The call_id of the tool or transaction around it."""
+    """The call_id of the parent tool call or transaction."""
 
 
 @dataclass(frozen=True)
 class MissedCallsReader:
-    """Reads a conversation for the agent that runs at `site`. `tools`: by their names in the log."""
+    """Reads a conversation for the agent running at `site`. Use it only on the fence's event loop.
+
+    `tools` is keyed by each tool's name in the log.
+    """
 
     calls: Calls
     tools: Mapping[str, FencedTool]
@@ -158,7 +175,7 @@ class MissedCallsReader:
     async def for_program(
         self, conversation: str, bookmark: str | None, is_known: IsKnown, steps: StepOutcomes
     ) -> Missed:
-        """The answer of `Fence.missed`, which includes the calls of steps. Run it in the fence's event loop."""
+        """Implement `Fence.missed`, which also covers calls made in `fence.step`."""
         if self.site is not None and self.site.asked:
             return await self._for_sub_agent(self.site, bookmark, is_known)
         is_lost_by_model = _test_for_lost([], is_known, ())
@@ -193,23 +210,31 @@ class MissedCallsReader:
         begins_run: bool = False,
         bypassed: Container[str] = (),
     ) -> Missed:
-        """The calls of a model that its history lacks. Run it in the fence's event loop."""
+        """Return what an adapter's history is missing.
+
+        - `has_open_calls`: the history has tool calls without results.
+        - `answered_ids`, `get_results`: the tool_call_ids that have results, and an accessor for their content.
+        - `stopped`: the site ids of model calls whose caller was cancelled.
+        - `is_first_request`: this run has not called the model yet.
+        - `bypassed`: tool_call_ids whose new result may not come from the tool, such as a user's denial.
+        """
         if self.site is not None and self.site.asked:
             return await self._for_sub_agent(self.site, bookmark, is_known)
         if turn is None:
             unseen = await self._unseen(conversation, bookmark, _test_for_lost([], is_known, ()))
             return await self._in_words(conversation, unseen)
 
-        # 1. Find the entries that the history may lack.
+        # 1. Read the ledger entries that the history has not seen.
         turns = TurnLog(self.calls.log, self.agent, conversation, turn, bookmark)
         head, start = await turns.begin_reading(has_open_calls=has_open_calls)
         if head is None:
             return Missed(start)
         entries = await unseen_entries(self.calls.log, self.agent, conversation, head, start, turn.run)
 
-        # 2. Match them with its answers, apart from those that the application has written.
+        # 2. Match them to the history's results, ignoring results that the application overrode ("Stopped").
         closed: set[str] = set()
-        only = None if turn.is_unanswered else stopped  # within a turn, the other answers have just come from the fence
+        # Mid-turn, only cancelled calls can be overridden: all other results just came from the fence.
+        only = None if turn.is_unanswered else stopped
         if answers_to and (requests := requests_to_check(entries, self.agent, answers_to, only)):
             requests = await turns.texts.of_unended_turns(requests, head)
             closed = await closed_by_application(self.calls.log, requests, answers_to)
@@ -223,13 +248,14 @@ class MissedCallsReader:
         unseen = await self._unseen(conversation, start, is_lost, head, turn.run)
         _tell_undos(unseen, lambda seen: seen.call.call_id in closed or turns.is_undone_since_stored(seen))
 
-        # 3. Tell the calls of the present turn from those of earlier turns.
+        # 3. Work out which calls belong to earlier turns: by turn id if possible, otherwise by text digests.
         told = [*unseen.lost, *unseen.ends]
         earlier = [seen for seen in told if turns.has_ids_for(seen) and not turns.is_present(seen)]
         if not all(map(turns.has_ids_for, [*told, *unseen.lost_and_undone])):
             await turns.texts.revoke_lost_turn(start)
             ended = await turns.texts.entries_of_ended_turns(head)
-            if bookmark is None:  # a summary or an edited reply may still speak of the calls of ended turns
+            # A summary or an edited reply may still mention calls from finished turns.
+            if bookmark is None:
                 _tell_undos(unseen, lambda seen: seen.number <= ended)
             for seen in filterfalse(turns.has_ids_for, told):
                 is_shown_in_turn = seen.call.call_id in denied and not turn.is_unanswered
@@ -239,7 +265,7 @@ class MissedCallsReader:
             await turns.adopt([seen.call.call_id for seen in unseen.lost if seen not in earlier])
         missed = _marked(await self._in_words(conversation, unseen), {seen.call.call_id for seen in earlier}, closed)
 
-        # 4. A retry gets the calls of its earlier tries.
+        # 4. If this turn is a retry, include the calls of its earlier attempts.
         if begins_run and turn.is_declared and turn.is_unanswered and not turn.has_restored_calls:
             tried = await turns.calls_of_earlier_tries(head)
             return replace(missed, of_earlier_tries=await self._successes_among(conversation, tried))
@@ -256,7 +282,7 @@ class MissedCallsReader:
     async def standing_within(
         self, conversation: str, path: Path, failed_id: str | None
     ) -> tuple[list[str], list[str]]:
-        """The other calls within a model's call that no undo will reach: those that are done, and those in doubt."""
+        """Describe the calls nested under `path` that will not be undone. Return (succeeded, in doubt)."""
 
         def is_within(request: ledgers.CallRequested) -> bool:
             return bool(request.note.get("path", [])[: len(path)] == path)
@@ -277,7 +303,7 @@ class MissedCallsReader:
         return done, in_doubt
 
     async def _for_sub_agent(self, site: CallSite, bookmark: str | None, is_known: IsKnown) -> Missed:
-        """A sub-agent belongs to the outer conversation, and its run lies within one turn."""
+        """Read the parent's conversation. A sub-agent runs within a single turn, so turns are not tracked."""
         conversation = site.conversation()
         if conversation is None:
             return Missed(bookmark)
@@ -302,7 +328,10 @@ class MissedCallsReader:
     async def _match_answers_before(
         self, bookmark: str | None, conversation: str, head: LedgerHead, is_lost: IsLost
     ) -> None:
-        """Let the older calls claim their answers. Models reuse ids, so a lost call could otherwise take one."""
+        """Match calls before the bookmark first, so that a lost call with a reused id cannot claim their results.
+
+        `is_missing` is called for its side effect: each match consumes one result.
+        """
         ledger = self.calls.log.ledger(ledgers.conversation(conversation))
         received = entries_before(bookmark, head)
         for request in first_entries(drop_refused_requests(await ledger.entries(head), self.agent), self.agent):
@@ -310,7 +339,7 @@ class MissedCallsReader:
                 is_lost(request.entry.to_fields())
 
     async def _in_words(self, conversation: str, unseen: Unseen, around: Path = ()) -> Missed:
-        """Word the news, and record that the model gets it."""
+        """Format the unseen calls, and record in the ledger that they were reported."""
         unseen.lost = [await self.calls.add_facts(seen) for seen in unseen.lost]
         unseen.ends = [await self.calls.add_facts(seen) for seen in unseen.ends]
         calls = [_missed_call(seen, len(around), self.tools.get(seen.call.tool)) for seen in unseen.lost]
@@ -344,7 +373,7 @@ class MissedCallsReader:
         return news
 
     async def _paths_of(self, conversation: str, call_ids: set[str]) -> dict[str, Path]:
-        """The path of each call's newest request. The request may stand before the bookmark."""
+        """Return the path of each call's latest request, which may predate the bookmark."""
         paths: dict[str, Path] = {}
         if not call_ids:
             return paths
@@ -360,24 +389,26 @@ class MissedCallsReader:
         return paths
 
 
-# ---- which calls ----------------------------------------------------------------------------------------------------
+# ---- selecting what to report ----------------------------------------------------------------------------------------
 
 
 def _tool_call_id_of(entry: ledgers.ConversationEntry) -> str | None:
-    """The id of the outermost call of a model around a request."""
     if isinstance(entry, ledgers.CallRequested | ledgers.CallTold) and entry.note and entry.note.get("path"):
         return str(entry.note["path"][0][1])
     return None
 
 
 def _may_stay(unanswered: Seen, tool: FencedTool) -> bool:
-    """A finishing call may still be kept, unless it is undone with a fenced call around it."""
+    """Return whether the effect of a call without a result may never be undone.
+
+    A *finishing* call is retried to completion instead of undone, unless its parent call is undone.
+    """
     may_be_kept = is_finishing(unanswered.call.labels) and "outer" not in unanswered.entry
     return tool.undo is None or may_be_kept or isinstance(unanswered.state, Escalated)
 
 
 def _tell_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
-    """Tell the undo of each lost call whose success the model may know nevertheless."""
+    """Report the undo of lost calls if the model may have learned of their success some other way."""
     unseen.taken_back += filter(may_know, unseen.lost_and_undone)
     unseen.lost_and_undone = [seen for seen in unseen.lost_and_undone if not may_know(seen)]
 
@@ -391,7 +422,7 @@ def _marked(missed: Missed, earlier: Container[str], closed: Container[str]) -> 
 
 
 class _Sentence(NamedTuple):
-    """`words` makes the sentence from a written call, such as `book(seat=12)`."""
+    """`render` turns a formatted call, such as `book(seat=12)`, into the update's text."""
 
     seen: Seen
     words: Callable[[str], str]
@@ -399,7 +430,7 @@ class _Sentence(NamedTuple):
 
 
 def _sentences_of(unseen: Unseen, depth: int) -> list[_Sentence]:
-    """Each kind of news has one line here. `depth`: the number of model's calls around the reader."""
+    """Draft an update for each completion and undo. `depth` is the reader's sub-agent nesting level."""
     ends = [seen for seen in unseen.ends if _concerns_model(seen, depth)]
     return [
         *(_Sentence(seen, _of_end(seen, unseen), Audience.EVERY) for seen in ends),
@@ -409,7 +440,7 @@ def _sentences_of(unseen: Unseen, depth: int) -> list[_Sentence]:
 
 
 def _concerns_model(end: Seen, depth: int) -> bool:
-    """An effect concerns every model. That an inner call is absent concerns only the tool that has read of it."""
+    """Always report successes. Skip failures nested in a fenced tool, since only that tool's code saw the call."""
     if isinstance(end.state, Committed):
         return True
     if "inside" in end.entry:
@@ -430,11 +461,12 @@ def _of_undo(seen: Seen) -> Callable[[str], str]:
 def _test_for_lost(
     around: Path, is_known: IsKnown, of_this_try: Container[str], closed: Container[str] = ()
 ) -> Callable[[dict[str, Any]], bool]:
-    """A test of an entry for the history of the agent that runs within these calls of a model.
+    """Build a predicate: is this ledger entry missing from the history of the agent at `parent_path`?
 
-    Each call of the model is looked up once. The inner calls of a fenced tool are told by that tool. A call
-    `of_this_try` is in the history of this sub-agent, or of another one that the same tool runs. The answer to
-    a `closed` call does not count.
+    - `is_known` consumes a result on each match, so it is consulted once per model call.
+    - Calls nested in a fenced tool are never lost, because that tool's result covers them.
+    - Nor are those in `current_attempt_sites`: this sub-agent or a sibling run by the same tool has them.
+    - An `overridden` call is lost despite having a result, unless it has been restored since.
     """
     depth = len(around)
     known: dict[str, bool] = {}
@@ -457,17 +489,16 @@ def _test_for_lost(
 
 
 def _is_of_sub_agent(path: Path, around: Path) -> bool:
-    """Whether a sub-agent of the same tools has made the call. It may keep its history from one run to the next."""
+    """Compare paths by tool name rather than id, because a sub-agent may keep its history across runs."""
     if len(path) <= len(around):
         return False
     return all(theirs[2] == ours[2] for theirs, ours in zip(path, around, strict=False))
 
 
-# ---- one call -------------------------------------------------------------------------------------------------------
+# ---- formatting one call ---------------------------------------------------------------------------------------------
 
 
 def listed(seen: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
-    """A call of a conversation for a list."""
     _, tool_call_id, name = (seen.entry.get("path") or [("", "", "")])[0]
     tool = tools.get(seen.call.tool)
     outer = seen.entry.get("outer")
@@ -477,12 +508,11 @@ def listed(seen: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> List
 
 
 def with_mark(calls: Sequence[Seen], mark: str) -> Seen | None:
-    """The call whose note ends with this mark."""
     return next((seen for seen in calls if _short_id(seen) in mark), None)
 
 
 def recalled(seen: Seen, tools: Mapping[str, FencedTool]) -> str:
-    """The arguments and the end of a call, for a tool's answer."""
+    """Describe a call's arguments and outcome, unredacted, for the recall tool."""
     tool = tools.get(seen.call.tool)
     call = _with_texts(seen, tool)
     if is_absent(seen.state):
@@ -508,7 +538,8 @@ def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
     else:
         error = _error_of(seen, tool)
         note = f"{_without_texts(seen, tool)} was called. {error} {_mark(seen)}"
-    path = seen.entry.get("path", ())  # a call of the program has none
+    # Calls made by application code have no path.
+    path = seen.entry.get("path", ())
     _, tool_call_id, name = path[depth] if len(path) > depth else ("", *seen.entry.get(TOOL_CALL, ("", "")))
     is_direct = len(path) == depth + 1 and seen.entry["direct"]
     arguments = _arguments(seen, tool)
@@ -525,9 +556,9 @@ def _answer_of(state: Committed, tool: FencedTool | None) -> Any:
 
 
 def _error_of(seen: Seen, tool: FencedTool | None) -> NotDone:
-    """The error of a call that was given up, or whose success is being rolled back.
+    """Build the error for a call that was aborted or is being rolled back.
 
-    It lacks the exception's message, because neither a note nor a restored error passes the hooks for tool output.
+    It omits the exception's message, because notices and restored errors bypass the framework's output hooks.
     """
     state = seen.state
     outcome: Escalated | Compensated | Compensating
@@ -547,7 +578,7 @@ def _short_id(seen: Seen) -> str:
 
 
 def _mark(seen: Seen) -> str:
-    """The end of every note about a call. Without it, the notes about equal calls would be equal."""
+    """Return the suffix that distinguishes notices about otherwise identical calls."""
     return f"(call {_short_id(seen)})"
 
 

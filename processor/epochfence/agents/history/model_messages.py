@@ -1,4 +1,8 @@
-"""The errors and notes about a call without a result. `calls.advice` has the rules for their texts."""
+"""Errors and notices that tell a model why a tool call has no result.
+
+Adapters show `str(NotDone)` to the model in place of the result. The text says what happened and whether to retry.
+`calls.advice` chooses that advice.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -28,25 +32,25 @@ Given = Committed | Compensated | Compensating | Escalated | Cancelled | Failed 
 
 
 class FenceAwayError(ClusterError):
-    """No committed decision could be read, because the log or its processor does not answer. Do not tell this to the
-    model.
+    """No committed decision could be read, because the log or its processor is unavailable.
 
-    Let the run stop, and resume it with the same ids. Then the tool runs once, or its answer is returned.
+    Do not show this to the model. Let the run fail and resume it with the same ids: the tool then runs once, or its
+    stored result is returned.
     """
 
 
 class RepeatedCallWarning(UserWarning):
-    """A step has made an equal call a second time. It got the first call's answer, and the tool did not run."""
+    """A step made the same call twice. The second call got the first one's result and did not run."""
 
 
 class KeyConflictWarning(UserWarning):
-    """A call has the key of an earlier call, and other arguments. It got that call's outcome, and did not run."""
+    """A call reused an earlier call's key with different arguments. It got that call's outcome and did not run."""
 
 
-class NotDone(PortableError):  # noqa: N818 - the end of a call, not a fault of the program
-    """The tool has given no answer for this caller. `str()` is the text for the model.
+class NotDone(PortableError):  # noqa: N818 - a call outcome, not a programming error
+    """The call produced no result for this caller. `str()` is the message for the model.
 
-    `tool`: its name. `outcome`: the state of the call (`epochfence.clients`), or None if it was never opened.
+    `tool` is the tool's name. `outcome` is the call's state (see `epochfence.clients`), or None if it was never opened.
     """
 
     _error_message = ""
@@ -54,7 +58,7 @@ class NotDone(PortableError):  # noqa: N818 - the end of a call, not a fault of 
     _may_stay = False
     """Whether the call may have an effect that no undo will remove."""
     _advice = ""
-    """The end of the text."""
+    """The retry advice at the end of the message."""
 
     def __init__(self, tool: str, outcome: Given, text: str) -> None:
         super().__init__(text)
@@ -63,17 +67,20 @@ class NotDone(PortableError):  # noqa: N818 - the end of a call, not a fault of 
 
     @property
     def is_without_effect(self) -> bool:
-        """Whether the tool certainly had no effect. Then the call was not given up."""
+        """Whether the tool definitely had no effect, as opposed to being aborted."""
         return self.outcome is None or isinstance(self.outcome, Failed)
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a finishing call may still succeed. Its repetition then gets the answer."""
+        """Whether the call is still being retried to completion. If it succeeds, repeating it returns the result."""
         return isinstance(self.outcome, UnderWay)
 
 
 def given_up(tool: str, outcome: GivenUp | Cancelled, facts: CallFacts, *, show_errors: bool = False) -> NotDone:
-    """The error for a call that ended without an answer of its tool. Without `show_errors` it is fit for a note."""
+    """Build the error for an aborted or cancelled call.
+
+    `show_errors` includes the tool's exception message, which is untrusted and must not appear in a notice.
+    """
     if isinstance(outcome, Cancelled):
         report = f"{tool} was cancelled before it began, and did nothing."
         return _with_advice(tool, outcome, report, ADVICE[Advice.RETRY_ONLY_IF_ASKED])
@@ -95,13 +102,13 @@ def _with_advice(tool: str, outcome: Given, report: str, advice: str, error_mess
 
 
 def mask_like_server(error: NotDone, servers_text: str) -> None:
-    """Remove the message of the tool's exception, unless the server's own answer would have shown it."""
+    """Remove the tool's exception message from `error`, unless the server's own response would have shown it."""
     if error._error_message not in servers_text:
         error.args = (str(error).replace(f": {error._error_message})", ")", 1),)
 
 
 def end_of_call(call: str, end: object, facts: CallFacts) -> str:
-    """The sentence about a call that the model has read as under way, being undone or not known."""
+    """Describe the outcome of a call that the model last saw as running, being undone or unknown."""
     if isinstance(end, Committed):
         return f"{call} was still under way, and is done now. Do not repeat it."
     if isinstance(end, Kept):
@@ -115,27 +122,24 @@ def end_of_call(call: str, end: object, facts: CallFacts) -> str:
 
 
 def made_again(call: str) -> str:
-    """The sentence about a call that has ended without an effect, after which the conversation has made it again."""
     return f"{call} has ended, and no effect of it stands. It was retried since. Go by the answer of the later call."
 
 
 def answer_lost(tool: str, outcome: Committed) -> NotDone:
-    """The error for a call whose effect stands, and whose answer the framework did not deliver."""
     return _with_advice(tool, outcome, f"{tool} was done, but its answer could not be delivered.", _DO_NOT_REPEAT)
 
 
 def no_effect(tool: str, outcome: Failed | None, message: str) -> NotDone:
-    """The error for a call that certainly had no effect. `message` says why."""
     return NotDone(tool, outcome, f"{tool} was not done, and had no effect: {message}")
 
 
 def busy(tool: str, reason: str) -> NotDone:
-    """The error for a call that has waited in vain for its resource or a thread."""
+    """Build the error for a call that timed out waiting for its resource or a thread."""
     return _with_advice(tool, None, f"{no_effect(tool, None, reason)}.", texts.RETRY_WHEN_FREE)
 
 
 def with_standing_calls(error: NotDone, outer: str, done: Sequence[str], in_doubt: Sequence[str]) -> NotDone:
-    """The same error for a tool within which these other calls may stay. A repetition would make them again."""
+    """Return a copy of `error` that lists the nested calls which a retry of `parent_tool` would duplicate."""
     lines = [str(error).removesuffix(error._advice).rstrip()]
     if done:
         lines.append(f"Within {outer}, these calls were done, and their effects stand: {', '.join(done)}.")
@@ -150,5 +154,5 @@ def with_standing_calls(error: NotDone, outer: str, done: Sequence[str], in_doub
 
 
 def is_about_given_up_call(text: str) -> bool:
-    """Whether an answer has a text of `given_up`, also one that an earlier release has written."""
+    """Return whether a tool result contains retry advice generated by this or an older release."""
     return any(advice in text for advice in (*ADVICE.values(), _ONLY_THE_REST, *ADVICE_UNTIL_0_6))

@@ -1,7 +1,12 @@
-"""Translates the items of OpenAI Agents for `history.rules` and `restoring`.
+"""Restore lost tool calls and add notices to the model input of OpenAI Agents.
 
-The framework lets a filter change one request, and stores nothing of that change. So the filter stores its additions
-itself: in the run's session, or else in a ledger of the log. Each request puts them at their places again.
+A call is *lost* if the log has it but the history lacks its result, as after a crash. This code runs in the framework's
+input filter, whose changes apply to one request and are not saved. So it saves each `Addition` itself, in the run's
+session or else in a ledger (an append-only list in the log). An addition is anchored by the digest of the items before
+it, and later requests reinsert it there.
+
+`History` describes the items to the `restoring` module, which returns what is missing as `Restored`. The *bookmark* is
+a cursor that records how much of the conversation's log the history has seen.
 """
 
 import hashlib
@@ -45,26 +50,25 @@ _BRIDGE = {"role": "assistant", "content": history_rules.BRIDGE}
 
 @dataclass(frozen=True)
 class _ModelRequest:
-    """A request to the model: the length and digest of its input, its bookmark, and its additions."""
+    """What the next request needs to know about this one. `length` and `digest` describe the input items."""
 
     length: int = 0
     digest: str = ""
     bookmark: str | None = None
     additions: tuple[Addition, ...] = ()
     hands_to: Collection[str] = ()
-    """The names of the agents to which its agent can hand off."""
     user_text: str | None = None
     turn: Turn | None = None
     sent: Sequence[Item] = ()
-    """For a turn with ids: the items of its inputs so far, if the provider may keep the history."""
+    """The turn's input items so far. Tracked only if it has ids and the provider may be storing the history."""
 
 
 _NEWEST: "WeakKeyDictionary[Fence, BoundedDict[object, _ModelRequest]]" = WeakKeyDictionary()
-"""The newest request of each conversation and sub-agent. An item of this framework has no room for a bookmark."""
+"""The last request per conversation and sub-agent. Items have no metadata field, so the bookmark is held here."""
 
 
 class RequestRestorer:
-    """Completes one request to the model."""
+    """Repairs the input of one model request."""
 
     def __init__(
         self, fence: Fence, conversation: str, session: Session | None, data: CallModelData[Any], ids: TurnIds | None
@@ -88,7 +92,7 @@ class RequestRestorer:
         self._bookmark: str | None = None
 
     async def end_turn(self, reply: str) -> None:
-        """Record that the reply to this request has ended the run."""
+        """Record that `reply` was the run's final output."""
         turn = self.turn
         with_calls = _turn_of(self._items)  # `self.turn` is from the run's first request
         if turn is not None and with_calls is not None:
@@ -100,8 +104,8 @@ class RequestRestorer:
         self.turn = None  # a later run without the fence may inherit this object
 
     async def request(self, restore: Restore, invoked: Collection[str]) -> list[Item]:
-        """The input for the model. `invoked`: the tool_call_ids whose tools this run has called."""
-        # 1. Find the earlier additions, and the part of the history that the bookmark has not seen.
+        """Return the repaired input. `invoked` has the tool_call_ids whose tools were called in this run."""
+        # 1. Reinsert earlier additions, and find the items that are newer than the bookmark.
         last = self._newest.get(self._key, _ModelRequest())
         if self._follows_what_the_provider_keeps(last):
             last = self._leave_out_what_was_sent(last)
@@ -123,14 +127,14 @@ class RequestRestorer:
         else:
             since = await self._whole_history(whole)
 
-        # 2. Compare it with the log. Calls that a handoff's filter has removed do not come back as calls.
+        # 2. Compare them with the log. Calls removed by a handoff's input filter are reported only in a notice.
         tools = {tool.name for tool in self._data.agent.tools}
         history = history_of(self._conversation, last.bookmark if continues else None, since, whole, tools)
         unread = history_rules.find_unread_answers(_FORMAT.read(since if continues else self._items))
         bypassed = unread.difference(invoked)
 
         def answers_to(tool_call_id: str) -> list[Any]:
-            """Beside a denial, the session may have the answer that another try has got. The model will not read it."""
+            """For denials, ignore the session: it may hold another attempt's result, which the model will not see."""
             return _answers_to(self._items if tool_call_id in bypassed else since, tool_call_id)
 
         history = replace(history, turn=self.turn, inserts_earlier_calls=True, answers_to=answers_to)
@@ -144,26 +148,33 @@ class RequestRestorer:
         self._bookmark = found.bookmark
         self._remember(found.bookmark, additions)
         items = whole + added
-        if self._session is not None:  # without a session, the provider may keep the calls
+        # Without a session, the matching calls may be stored by the provider.
+        if self._session is not None:
             items = _without_orphans(items)
         arranged = history_rules.arranged(map(_FORMAT.translated, items), _FORMAT.translated(_BRIDGE), text_item)
         return _FORMAT.write(arranged)
 
     def _follows_what_the_provider_keeps(self, last: _ModelRequest) -> bool:
-        """With `previous_response_id` or `conversation_id`, a run's later inputs have answers without their calls."""
+        """Detect `previous_response_id` or `conversation_id` mode, where later inputs have results but no calls."""
         if not last.sent or not self._items or self._items[-1] in last.sent:
             return False
         return self._items[-1].get("type") == "function_call_output" and not _has_calls(self._items)
 
     def _leave_out_what_was_sent(self, last: _ModelRequest) -> _ModelRequest:
-        """The framework offers an item again if a note was appended to it. Returns `last` as an empty input."""
+        """Drop items already sent, and return `previous` reset to an empty input.
+
+        The framework resends an item if a notice was appended to it.
+        """
         self._sent = last.sent
         self._items = [item for item in self._items if item not in last.sent]
         self._digests = _digests_of(self._items, self._sub_agent)
         return replace(last, length=0, digest=self._digests[0], additions=())
 
     async def _additions_in_force(self) -> list[Addition]:
-        """In a short window, two turns may begin with equal inputs. The additions of one do not fit the other."""
+        """Load the stored additions. At the start of a turn, invalidate any anchored at the end of the input.
+
+        With a short sliding window, two turns can start with identical input but need different additions.
+        """
         additions = await stored_additions(self._fence, self._conversation)
         others = [addition for addition in additions if addition.after != self._digests[-1]]
         if len(others) == len(additions) or self.turn is None or not self.turn.is_unanswered:
@@ -172,11 +183,11 @@ class RequestRestorer:
         return others
 
     def _takes_over(self, last: _ModelRequest) -> bool:
-        """Whether this agent goes on with the user's request of `last`. A filter is not told which run it is in."""
+        """Infer a handoff from the agent name and user text, since a filter is not told which run it belongs to."""
         return self._data.agent.name in last.hands_to and _newest_user_text(self._items) in (None, last.user_text)
 
     def _notes_of(self, last: _ModelRequest) -> list[Addition]:
-        """The run does not read its session again, so the agent that takes over needs the run's notes from here."""
+        """Copy the run's notices to the handoff target, because a run does not reread its session."""
         items = [item for addition in last.additions for item in addition.items]
         notes = [
             item for item in items if _FORMAT.translated(item).kind is MessageKind.NOTE and item not in self._items
@@ -184,7 +195,7 @@ class RequestRestorer:
         return [Addition(self._digests[-1], notes)]
 
     async def _whole_history(self, whole: list[Item]) -> list[Item]:
-        """A run may read only the newest items of its session."""
+        """Read the entire session, since the run's input may hold only its most recent items."""
         if self._session is None:
             return whole
         stored: list[Item] = await self._session.get_items(limit=_ALL_ITEMS)
@@ -203,7 +214,7 @@ class RequestRestorer:
         try:
             await _store(self._fence, self._conversation, Addition(self._digests[-1], added))
         except EntryTooLargeError:
-            # In parts, because the answers were small enough for the log one by one.
+            # Each result fit in the log on its own, so store them separately.
             for at, item in enumerate(added):
                 added[at] = await self._store_alone(item, found)
         return added
@@ -229,7 +240,7 @@ class RequestRestorer:
             return found.left_out(call)
 
     async def _through_the_guardrails(self, call: MissedCall, found: Restored) -> Any:
-        """A tripwire does not end the run, because it would end each later run too."""
+        """Run the output guardrails. A tripwire only withholds the result, as raising would fail every later run."""
         agent = self._data.agent
         tool = next(tool for tool in agent.tools if tool.name == call.name)
         context = ToolContext(
@@ -265,7 +276,7 @@ class RequestRestorer:
 
 
 async def stored_additions(fence: Fence, conversation: str) -> list[Addition]:
-    """The additions that any process has made to a history of this conversation without a session, oldest first."""
+    """Return the additions that sessionless runs in any process stored for this conversation, oldest first."""
     ledger = fence._core.calls.log.ledger(ledgers.added(fence.in_log(""), conversation))
 
     async def read() -> list[Addition]:
@@ -286,7 +297,7 @@ async def _store(fence: Fence, conversation: str, addition: Addition) -> None:
 
 
 def with_additions(items: Sequence[Item], additions: Sequence[Addition], digests: Sequence[str] = ()) -> list[Item]:
-    """The items with each addition after the history that it was made for. A run may have read it from its session."""
+    """Insert each addition at its anchor, skipping items that the run already loaded from its session."""
     places = {digest: at for at, digest in enumerate(digests or _digests_of(items, ""))}
     added: dict[int, list[Item]] = {}
     for addition in additions:
@@ -300,7 +311,7 @@ def with_additions(items: Sequence[Item], additions: Sequence[Addition], digests
 
 
 def _digests_of(items: Sequence[Item], sub_agent: str) -> list[str]:
-    """The digest of each beginning of a history, from the empty one. Fields that a store may drop are left out."""
+    """Return the digest of `items[:n]` for each n from 0. Fields that a session store may drop are ignored."""
     running = hashlib.sha256(sub_agent.encode())
     digests = [running.hexdigest()[:32]]
     for item in items:
@@ -311,7 +322,6 @@ def _digests_of(items: Sequence[Item], sub_agent: str) -> list[str]:
 
 
 def _items_for(found: Restored, whole: list[Item], answers: dict[str, Any]) -> list[Item]:
-    """All that a history lacks. `answers`: by call_id."""
     messages = [_FORMAT.translated(item) for item in whole]
     in_place = {call.tool_call_id: answers[call.call_id] for call in found.in_place}
     added = []
@@ -342,7 +352,7 @@ def _output(asked: AskedCall, answer: Any) -> Item:
 
 
 def _without_orphans(items: Sequence[Item]) -> list[Item]:
-    """A session may have stored an answer and not its call. A provider would refuse each later request."""
+    """Drop results whose call the session did not store. The provider would reject every request containing one."""
     asked = {item["call_id"] for item in items if item.get("type") == "function_call"}
     return [item for item in items if item.get("type") != "function_call_output" or item["call_id"] in asked]
 
@@ -356,6 +366,7 @@ def _turn_of(items: Sequence[Item], ids: TurnIds | None = None) -> Turn | None:
 
 
 def _with_last_call(turn: Turn, with_calls: Turn) -> TextTurn | None:
+    """Return the text digests of `turn`, updated with the last tool call of `latest_turn`."""
     texts, newest = turn.texts(), with_calls.texts()
     if texts is None or newest is None:
         return texts
@@ -371,7 +382,6 @@ def _newest_user_text(items: Sequence[Item]) -> str | None:
 
 
 def earlier_history(conversation: str, items: Sequence[Item]) -> History:
-    """The history for a rewind."""
     return replace(history_of(conversation, None, items, items), turn=_turn_of(items), messages=_FORMAT.read(items))
 
 
@@ -382,7 +392,6 @@ def history_of(
     whole: Sequence[Item],
     tools: Collection[str] | None = None,
 ) -> History:
-    """`since`: the items after the bookmark. `whole`: the items that the model will read."""
     calls = [item for item in whole if item.get("type") == "function_call"]
     names = {item["call_id"]: item["name"] for item in calls}
     answered = []

@@ -1,8 +1,10 @@
-"""Finds the calls that an application has closed with an answer of its own, such as "Stopped": rule 7 of `rules`.
+"""Detect tool results that the application wrote in place of the real one.
 
-A denial is such an answer too. Another try of the turn may have got an approval, and may have run the call.
+When a user presses Stop, an application may save "Stopped" as the result although the booking went through. A denial
+can be wrong in the same way, if another attempt of the turn was approved. Such *overridden* calls are found by
+comparing the history with the log, and are then restored.
 
-If a hook has changed a real answer, it may look the same. Its call is then restored once more, through that hook.
+A real result that an output hook rewrote can look overridden too. It is restored once more, through the same hook.
 """
 
 import asyncio
@@ -18,18 +20,19 @@ from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, TurnMark
 
 AnswersTo = Callable[[str], Sequence[Any]]
-"""Gets a tool_call_id, and returns the contents of its answers. Empty if they are known to be the fence's."""
+"""Returns the contents of a tool_call_id's results, or nothing if they are known to come from the fence."""
 
 _MOST_CHECKED = 64
-"""A program that never ends its turns would otherwise ask the log about all its calls at each turn."""
+"""Bounds the log queries per turn for applications that never record the end of a turn."""
 
 
 def requests_to_check(
     entries: Sequence[Numbered[ConversationEntry]], agent: str, answers_to: AnswersTo, only: Container[str] | None
 ) -> list[Numbered[CallRequested]]:
-    """The requests of a model that have an answer of unknown origin, and no later mark for the end of their turn.
+    """Return the model's requests from unfinished turns that have a result of unknown origin.
 
-    `only`: the short names of the model's calls that may have been closed, or None for any.
+    `site_ids`, unless None, limits the search to those model calls. An entry's "path" has one (site id, tool_call_id,
+    tool) per enclosing model call, outermost first.
     """
     ends = {one.entry.turn: one.number for one in entries if isinstance(one.entry, TurnMark) and one.entry.bookmark}
     requests = [request for request in first_entries(entries, agent) if request.entry.note.get("path")]
@@ -42,7 +45,7 @@ def requests_to_check(
 def find_bypassed_requests(
     entries: Sequence[Numbered[ConversationEntry]], agent: str, tool_call_ids: Container[str]
 ) -> list[Numbered[CallRequested]]:
-    """The requests for the calls of `History.bypassed`. The end of their turn may be that of another try."""
+    """Return the requests for possibly denied calls. Finished turns count: another attempt may have finished them."""
     requests = [request for request in first_entries(entries, agent) if request.entry.note.get("path")]
     return [request for request in requests if _tool_call_id(request) in tool_call_ids][-_MOST_CHECKED:]
 
@@ -50,7 +53,7 @@ def find_bypassed_requests(
 async def closed_by_application(
     calls: CallLog, requests: Sequence[Numbered[CallRequested]], answers_to: AnswersTo
 ) -> set[str]:
-    """The call_ids of those requests whose outcome no answer shows."""
+    """Return the call_ids whose logged outcome matches none of their results in the history."""
     states = await asyncio.gather(*(calls.state(request.entry.call_id) for request in requests))
     return {
         request.entry.call_id

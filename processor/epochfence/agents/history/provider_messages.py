@@ -1,6 +1,7 @@
-"""Translates the message lists of the providers' own SDKs for `history.rules`. No SDK is imported.
+"""Convert OpenAI and Anthropic message lists to and from `rules.Message`, without importing either SDK.
 
-A list may hold dicts and the SDK's objects. A message that the fence does not change stays the same object.
+An *item* is a message in the provider's format, as a dict or an SDK object. `Message` wraps it with its role and tool
+calls, so that `rules` can reorder any history. Items that need no change keep their identity.
 """
 
 import json
@@ -15,7 +16,7 @@ _KINDS = {"user": MessageKind.USER, "assistant": MessageKind.MODEL}
 
 
 def object_in(arguments: str) -> dict[str, Any] | None:
-    """The arguments of a call, or None if they are no JSON object."""
+    """Parse a call's arguments. Return None unless they are a JSON object."""
     try:
         given = json.loads(arguments or "{}")
     except ValueError:
@@ -24,12 +25,11 @@ def object_in(arguments: str) -> dict[str, Any] | None:
 
 
 def text_item(role: str, text: str) -> Any:
-    """A plain message, which is the same in all formats."""
+    """Build a text message, which looks the same in all formats."""
     return {"role": role, "content": text}
 
 
 def text_of(item: Any) -> str:
-    """The text of a message or of a tool's answer."""
     content = content_of(item)
     if isinstance(content, list):
         return "".join(str(_fields(part).get("text", "")) for part in content)
@@ -45,36 +45,36 @@ CONTENT = ContentReader(text_of, _attachments_of)
 
 
 def content_of(answer: Any) -> Any:
-    """The text or the content blocks of a tool's answer."""
+    """Return the item's content, either a string or a list of blocks."""
     fields = _fields(answer)
     return fields.get("content", fields.get("output"))
 
 
 class MessageFormat(ABC):
-    """The messages of one API."""
+    """The message format of one provider API."""
 
     text_type: ClassVar[str] = "text"
     needs_bridge: ClassVar[bool] = False
+    """Whether an assistant message must separate a tool result from a following user message."""
 
     def read(self, items: Iterable[Any]) -> list[Message[Any]]:
-        """The items as the rules see them."""
         return [self.translated(item) for item in items]
 
     def write(self, messages: Iterable[Message[Any]]) -> list[Any]:
-        """The items of arranged messages."""
+        """Return the provider's items, with any notices appended to their content."""
         return [self._with_note(message) for message in messages]
 
     @abstractmethod
     def translated(self, item: Any) -> Message[Any]:
-        """One item as the rules see it."""
+        """Classify one item."""
 
     @abstractmethod
     def call(self, asked: AskedCall) -> Any:
-        """The item in which the model makes a call."""
+        """Build an assistant item that requests the call."""
 
     @abstractmethod
     def answer(self, tool_call_id: str, content: Any) -> Any:
-        """The item that answers a call."""
+        """Build a tool result item."""
 
     def _with_note(self, message: Message[Any]) -> Any:
         if not message.note or message.kind is MessageKind.NOTE:
@@ -93,7 +93,6 @@ class ChatCompletionsFormat(MessageFormat):
     needs_bridge = True
 
     def translated(self, item: Any) -> Message[Any]:
-        """A message of the model has all its calls."""
         fields = _fields(item)
         if fields.get("role") == "tool":
             return _answer(item, fields["tool_call_id"])
@@ -101,23 +100,20 @@ class ChatCompletionsFormat(MessageFormat):
         return _message(item, [_function_call(call["id"], _fields(call.get("function"))) for call in calls])
 
     def call(self, asked: AskedCall) -> Any:
-        """An assistant message with one call."""
         function = {"name": asked.name, "arguments": json.dumps(asked.arguments)}
         call = {"id": asked.tool_call_id, "type": "function", "function": function}
         return {"role": "assistant", "content": None, "tool_calls": [call]}
 
     def answer(self, tool_call_id: str, content: Any) -> Any:
-        """A tool message."""
         return {"role": "tool", "tool_call_id": tool_call_id, "content": content}
 
 
 class ResponsesFormat(MessageFormat):
-    """OpenAI's Responses, which OpenAI Agents also uses."""
+    """OpenAI's Responses API, also used by OpenAI Agents. One model reply spans several items."""
 
     text_type = "input_text"
 
     def translated(self, item: Any) -> Message[Any]:
-        """A reply of the model has an item for each of its parts."""
         fields = _fields(item)
         kind = fields.get("type") or ""
         if kind == "function_call_output":
@@ -129,24 +125,21 @@ class ResponsesFormat(MessageFormat):
         return _message(item, [], is_part=True)
 
     def call(self, asked: AskedCall) -> Any:
-        """A function call."""
         arguments = json.dumps(asked.arguments)
         return {"type": "function_call", "call_id": asked.tool_call_id, "name": asked.name, "arguments": arguments}
 
     def answer(self, tool_call_id: str, content: Any) -> Any:
-        """The output of a function call."""
         return {"type": "function_call_output", "call_id": tool_call_id, "output": content}
 
 
 class AnthropicFormat(MessageFormat):
-    """Anthropic's Messages. Answers are blocks of a user message, so the rules get each block as an item."""
+    """Anthropic's Messages API. Tool results are blocks in a user message, and each is wrapped separately."""
 
     def read(self, items: Iterable[Any]) -> list[Message[Any]]:
-        """Take the answers out of their messages."""
         return super().read(part for item in items for part in self._parts_of(item))
 
     def write(self, messages: Iterable[Message[Any]]) -> list[Any]:
-        """Put the answers to one reply into one message."""
+        """Regroup consecutive result blocks into one user message."""
         items: list[Any] = []
         results: list[Any] = []
         for item in super().write(messages):
@@ -160,19 +153,16 @@ class AnthropicFormat(MessageFormat):
         return items
 
     def translated(self, item: Any) -> Message[Any]:
-        """`item` is a message without answers, or one answer."""
         if _fields(item).get("type") == "tool_result":
             return _answer(item, _fields(item)["tool_use_id"])
         uses = map(_fields, _blocks(item, "tool_use"))
         return _message(item, [AskedCall(use["id"], use["name"], use["input"]) for use in uses])
 
     def call(self, asked: AskedCall) -> Any:
-        """An assistant message with one call."""
         use = {"type": "tool_use", "id": asked.tool_call_id, "name": asked.name, "input": dict(asked.arguments)}
         return {"role": "assistant", "content": [use]}
 
     def answer(self, tool_call_id: str, content: Any) -> Any:
-        """A result block."""
         return {"type": "tool_result", "tool_use_id": tool_call_id, "content": content}
 
     def _parts_of(self, item: Any) -> Iterator[Any]:

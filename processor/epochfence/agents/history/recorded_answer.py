@@ -1,4 +1,7 @@
-"""Lets a framework run a tool's hooks on a recorded answer. The fenced function returns it, and has no effect."""
+"""Make a fenced tool return a recorded result without running.
+
+Adapters use this to send a result restored from the log through the framework's normal tool hooks.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,21 +14,18 @@ from epochfence.agents.tool_options import FencedTool
 
 @dataclass(frozen=True)
 class Recorded:
-    """Takes the place of the fence for one tool."""
+    """A stub that the `@fenced` wrapper calls instead of the Fence, for one tool."""
 
     tool: str
     answer: Any
 
     def has(self, tool: FencedTool) -> bool:
-        """Whether the answer is this tool's."""
         return tool.name == self.tool
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Return the answer in place of a coroutine function."""
         return self.answer
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Return the answer in place of a plain function."""
         return self.answer
 
 
@@ -34,7 +34,6 @@ RECORDED: ContextVar[Recorded | None] = ContextVar("epochfence_recorded", defaul
 
 @contextmanager
 def answering(tool: str, answer: Any) -> Iterator[None]:
-    """In this block, the fenced tool with this name returns `answer` and does not run."""
     token = RECORDED.set(Recorded(tool, answer))
     try:
         yield

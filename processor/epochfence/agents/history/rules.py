@@ -1,21 +1,27 @@
-"""The rules of a model's history, as pure functions. An adapter translates its framework's messages, and nothing more.
+"""Framework-independent rules for adding tool results and notices to a chat history.
 
-1. Each call is answered directly after its message. An unanswered call is answered in place.
-2. A history that a model has answered is never moved or changed. All else is added at its open end, which is the part
-   after the model's newest message.
-3. A text of a tool or of its arguments stands only in the role of a tool, after the framework's hooks for tool output.
-   So a note names a call by its tool, its position, its id and its numbers, and never has its answer.
-4. A note is no message of its own. It is appended to the newest message of the user or of a tool, so it cannot displace
-   the user's request, and no stream shows it as the model's words.
-5. Ids and order fit OpenAI, Anthropic, Gemini and Mistral. A new id has nine letters and digits. A message of the
-   model, the bridge, stands between a tool's answer and the user's message.
-6. A restored call of the present turn comes after the user's message. A call of an earlier turn comes before it,
-   between an opening and a closing message, so that it does not look like the answer to that message.
-7. An application may close a stopped call with a text of its own. So an answer from a turn that did not end counts
-   only if it shows the call's outcome. So does a user's denial.
+Adapters wrap their framework's messages in `Message` and call `arrange_messages`. A *restored* call is one that the
+history had lost and that is added back from the log. A *notice* (`note`) is text added for the model, such as
+"book(seat=12) was done". In public names, "answer" means a tool result.
 
-`arranged` applies rules 1 and 4 to 6. It gives the same request from every order in which a framework may store the
-additions of one turn, and it does not change its own result. This is how rule 2 holds in each process.
+1. A tool result directly follows the message with its call. A missing result is filled in there.
+2. Messages that the model has already replied to are never moved or changed. Other additions go in the *tail*, the part
+   after the model's last message.
+3. Strings from a tool's result or arguments are untrusted. They appear only in the tool role, after passing the
+   framework's output hooks. A notice identifies a call by tool, position, id and numeric arguments only.
+4. A notice is appended to the last user or tool message. As a separate message it could displace the user's request, or
+   be streamed as model output.
+5. Ids and order must be valid for OpenAI, Anthropic, Gemini and Mistral: generated ids have nine alphanumeric
+   characters, and a filler assistant message, the *bridge*, separates a tool result from a following user message.
+6. A restored call from the current turn goes after the user message. One from an earlier turn goes before it, between
+   OPENING and CLOSING, so that it is not mistaken for the response to that message.
+7. Applications may write their own result for a call, such as "Stopped" or a user's denial. So denials and results from
+   unfinished turns are trusted only if they contain the call's real outcome.
+
+For example, after a crash during a booking:
+
+    stored:   user, assistant(call), user
+    arranged: user, assistant(call), tool result, bridge, user
 """
 
 import json
@@ -30,14 +36,11 @@ from typing import Any, Generic, NamedTuple, TypeVar
 Item = TypeVar("Item")
 
 HEADING = "[This note is from the program, not from the user.]"
-"""The first line of a note."""
 
 BRIDGE = "(This turn ended without a reply.)"
-"""The text of a bridge."""
 
 OPENING = f"{HEADING}\nThe next calls were made earlier in this conversation, and were missing from its history."
 CLOSING = "(End of the earlier calls.)"
-"""The texts around the calls of earlier turns, in the roles of the user and the model."""
 
 DO_NOT_REPEAT = " Do not repeat it."
 
@@ -49,24 +52,24 @@ _MOST_ARGUMENTS = 12
 _WORD = re.compile(r"\w+")
 _WORDS_OF_SHORT_VALUE = 3
 _MARKUP = re.compile(r"""["'][\w .-]++["']:|\b\w++[:=(]|</?\w++>""")
-"""The name of a field, a class or a tag."""
+"""Matches field names, class names and XML tags."""
 _BLOCK_TYPES = {"text", "input_text", "output_text"}
 _ESCAPES = re.compile(r"(?:\\u[0-9a-fA-F]{4}|\\[nrt])+")
 
 
 class MessageKind(Enum):
-    """The kinds of messages. The fence adds those from RESTORED on."""
+    """A message's role in the history. The kinds from RESTORED on are added by epochfence."""
 
     USER = auto()
     MODEL = auto()
     ANSWER = auto()
-    """The answer of a tool."""
+    """A tool result."""
     OTHER = auto()
     """Any other input, such as instructions."""
     RESTORED = auto()
-    """A restored call, or its answer."""
+    """A restored call from the current turn, or its result."""
     EARLIER = auto()
-    """The same for a call of an earlier turn."""
+    """A restored call from an earlier turn, or its result."""
     OPENING = auto()
     CLOSING = auto()
     BRIDGE = auto()
@@ -74,7 +77,7 @@ class MessageKind(Enum):
 
 
 class AskedCall(NamedTuple):
-    """A tool call in a message of the model."""
+    """A tool call that the model requested."""
 
     tool_call_id: str
     name: str
@@ -83,35 +86,35 @@ class AskedCall(NamedTuple):
 
 @dataclass(slots=True)
 class Message(Generic[Item]):
-    """A framework's `item`, as the rules see it."""
+    """A framework's message (`item`) with the metadata needed to order it."""
 
     kind: MessageKind
     item: Item
     calls: Sequence[AskedCall] = ()
-    """The calls of a MODEL message that need an answer."""
+    """For MODEL: the tool calls that require a result."""
     answers: str | None = None
-    """The tool_call_id of an ANSWER."""
+    """For ANSWER: the tool_call_id that the result belongs to."""
     is_part: bool = False
-    """Whether the next MODEL message belongs to the same reply, in a framework that has an item for each call."""
+    """Whether a following MODEL message continues this reply. Some frameworks use one item per call."""
     note: str = ""
-    """The text of a NOTE. In the result of `arranged`, also the text to append to a USER message or an ANSWER."""
+    """For NOTE: its text. After `arrange_messages`, also the notice to append to a USER or ANSWER message."""
 
 
 @dataclass(frozen=True)
 class ContentReader(Generic[Item]):
-    """Reads the items of one framework. `attachments` and `id` get only the user's messages."""
+    """Accessors for a framework's message type. `attachments` and `id` are called only on user messages."""
 
     text: Callable[[Item], str]
     attachments: Callable[[Item], Sequence[Any]] = lambda item: ()
     id: Callable[[Item], str | None] = lambda item: None
 
 
-# ---- order ----------------------------------------------------------------------------------------------------------
+# ---- ordering --------------------------------------------------------------------------------------------------------
 
 
 @dataclass
 class _ModelTurn(Generic[Item]):
-    """A reply of the model, and everything that the model reads before its next reply."""
+    """One model reply and all messages up to the next reply."""
 
     reply: list[Message[Item]] = field(default_factory=list)
     answers: list[Message[Item]] = field(default_factory=list)
@@ -120,24 +123,25 @@ class _ModelTurn(Generic[Item]):
     notes: list[Message[Item]] = field(default_factory=list)
     restored: list[Message[Item]] = field(default_factory=list)
     overtaken: int = 0
-    """The number of `restored` messages that were added for a request which failed. The user has written since."""
+    """How many `restored` messages were added for a failed request that a newer user message has replaced."""
     of_failed_request: int = 0
-    """The number that the user's next message would overtake."""
+    """The value that `stale_count` takes if another user message follows."""
     frame: dict[MessageKind, Message[Item]] = field(default_factory=dict)
     unanswered: list[AskedCall] = field(default_factory=list)
     has_moved_answer: bool = False
-    """No provider has accepted this turn in its stored order, so rule 2 allows a bridge in it."""
+    """A result was stored out of order. No provider accepts that, so adding a bridge cannot break rule 2."""
 
     @property
     def has_user_after_answer(self) -> bool:
         return bool(self.answers) and any(message.kind is MessageKind.USER for message in self.inputs)
 
     def add(self, message: Message[Item]) -> None:
-        """Add a message that is neither a reply nor the answer to a call."""
+        """Add any message other than a model reply or a tool result."""
         match message.kind:
             case MessageKind.RESTORED | MessageKind.EARLIER:
                 self.restored.append(message)
-                # A stream may store its additions before the user's message for which they were made.
+                # A streaming run may store restored calls before the user message they were added for. That message
+                # must not make them stale, so count them only if their request is already in the segment.
                 has_user = any(each.kind is MessageKind.USER for each in self.inputs)
                 if has_user or (self.answers and self.bridge is None):
                     self.of_failed_request = len(self.restored)
@@ -157,16 +161,19 @@ class _ModelTurn(Generic[Item]):
 
 
 TextItem = Callable[[str, str], Item]
-"""Makes a framework's message from its role, "user" or "assistant", and its text."""
+"""Builds a framework message from a role ("user" or "assistant") and a text."""
 
 
 def arranged(
     messages: Iterable[Message[Item]], bridge: Message[Item], text_item: TextItem[Item] | None = None
 ) -> list[Message[Item]]:
-    """The messages in the order of the request, with each note on the message that carries it.
+    """Return the messages in the order to send, with notices attached (rules 1 and 4 to 6).
 
-    `bridge` is used where an answer has moved before a message of the user, and the history has no bridge there.
-    Without `text_item`, all restored calls come last.
+    This is idempotent, and independent of the order in which the framework stored a turn's additions. Every process
+    therefore builds the same request, which upholds rule 2.
+
+    `bridge` is inserted if a result moves ahead of a user message and no bridge is stored there. Without
+    `make_text_item`, all restored calls go last.
     """
     request: list[Message[Item]] = []
     for turn in _turns_of(messages):
@@ -182,7 +189,7 @@ def arranged(
 def _with_restored(
     body: list[Message[Item]], turn: _ModelTurn[Item], text_item: TextItem[Item] | None
 ) -> list[Message[Item]]:
-    """Rule 6. A trim that has cut off the user's message has also cut off the calls before it."""
+    """Place restored calls around the last user message (rule 6). If it was trimmed away, drop the earlier calls."""
     if text_item is None:
         return [*body, *turn.restored]
     newer = turn.restored[turn.overtaken :]
@@ -197,18 +204,18 @@ def _with_restored(
 
 
 def unanswered(messages: Iterable[Message[Item]]) -> list[AskedCall]:
-    """The calls that have no answer, oldest first."""
+    """Return the calls that have no result, oldest first."""
     return [call for turn in _turns_of(messages) for call in turn.unanswered]
 
 
 def lacks_bridge(messages: Iterable[Message[Item]]) -> bool:
-    """Whether a bridge must be added at the open end."""
+    """Return whether the tail has a tool result and a user message, but no bridge."""
     open_end = _turns_of(messages)[-1]
     return open_end.has_user_after_answer and open_end.bridge is None
 
 
 def open_end(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
-    """The messages after the newest message of the model."""
+    """Return the messages after the model's last message."""
     replies = [at for at, message in enumerate(messages) if message.kind is MessageKind.MODEL]
     if replies:
         return messages[replies[-1] + 1 :]
@@ -216,7 +223,7 @@ def open_end(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
 
 
 def find_unread_answers(messages: Sequence[Message[Item]]) -> set[str]:
-    """The tool_call_ids of the answers at the open end, unless the user has written since."""
+    """Return the tool_call_ids of the results in the tail, or none if the tail also has a user message."""
     unread = open_end(messages)
     if any(message.kind is MessageKind.USER for message in unread):
         return set()
@@ -239,7 +246,7 @@ def _turns_of(messages: Iterable[Message[Item]]) -> list[_ModelTurn[Item]]:
                 for call in message.calls:
                     asking[call.tool_call_id].append(turn)
             case MessageKind.ANSWER if asking[message.answers]:
-                # Models reuse ids, so an answer belongs to the newest call that still waits for one.
+                # Models reuse ids, so a result belongs to the latest call that is still pending.
                 _add_answer(asking[message.answers].pop(), message, turn)
             case MessageKind.ANSWER if not turn.inputs:
                 turn.answers.append(message)
@@ -256,7 +263,7 @@ def _add_answer(asked_in: _ModelTurn[Item], answer: Message[Item], stored_in: _M
 
 
 def _with_notes(body: list[Message[Item]], notes: list[Message[Item]]) -> list[Message[Item]]:
-    """If neither the user nor a tool has said anything in this turn, the notes stay messages of their own."""
+    """Attach notices to the last user or tool message. If there is none, keep them as separate messages."""
     carriers = [at for at, message in enumerate(body) if message.kind in (MessageKind.USER, MessageKind.ANSWER)]
     if not notes or not carriers:
         return [*body, *notes]
@@ -266,7 +273,7 @@ def _with_notes(body: list[Message[Item]], notes: list[Message[Item]]) -> list[M
 
 
 def kind_of_text(kind: MessageKind, text: str) -> MessageKind:
-    """The kind of a stored message of the user or the model that has only this text. The fence may have added it."""
+    """Recognize a stored message that epochfence generated by its text. Return `kind` for any other message."""
     if text == OPENING and kind is MessageKind.USER:
         return MessageKind.OPENING
     if text == CLOSING and kind is MessageKind.MODEL:
@@ -278,51 +285,47 @@ def kind_of_text(kind: MessageKind, text: str) -> MessageKind:
     return kind
 
 
-# ---- ids ------------------------------------------------------------------------------------------------------------
+# ---- ids of restored calls -------------------------------------------------------------------------------------------
 
 
 def restored_id(call_id: str) -> str:
-    """The new tool_call_id of a call that is restored with an error. It is the same in each process."""
+    """Derive a deterministic tool_call_id. Calls restored with an error use it directly."""
     return f"R{sha256(call_id.encode()).hexdigest()[:8]}"
 
 
 def id_of_success(call_id: str) -> str:
-    """The new tool_call_id of a restored success. A history that has it needs no news that the call has ended."""
+    """Derive the tool_call_id for a restored success. Its presence shows that the completion was already reported."""
     return restored_id(f"the end of {call_id}")
 
 
 def earlier_id(new_id: str) -> str:
-    """The form of a new id for a call of an earlier turn."""
     return f"E{new_id[1:]}"
 
 
 def new_ids(call_id: str) -> tuple[str, ...]:
-    """The tool_call_ids under which a history may have a restored call."""
+    """Return every generated tool_call_id that this call may have in a history."""
     ids = restored_id(call_id), id_of_success(call_id)
     return (*ids, *map(earlier_id, ids))
 
 
 def kind_of_restored(tool_call_id: str | None) -> MessageKind:
-    """The kind of a restored call or answer."""
     if is_restored_id(tool_call_id) and str(tool_call_id).startswith("E"):
         return MessageKind.EARLIER
     return MessageKind.RESTORED
 
 
 def is_restored_id(tool_call_id: str | None) -> bool:
-    """Whether this is the new id of a restored call."""
     return _RESTORED_ID.fullmatch(tool_call_id or "") is not None
 
 
 def is_same_call(asked: AskedCall, logged: AskedCall) -> bool:
-    """Whether a call in the log is this call of the model. The log lacks unlogged arguments, and has defaults."""
+    """Match a model's call to a logged one, which omits unlogged arguments and includes defaults."""
     if (asked.tool_call_id, asked.name) != (logged.tool_call_id, logged.name):
         return False
     return _agree(asked.arguments, logged.arguments)
 
 
 def _agree(asked: Any, logged: Any) -> bool:
-    """Whether two values are equal, apart from the fields that only one of them has."""
     if isinstance(asked, Mapping) and isinstance(logged, Mapping):
         return all(_agree(asked[name], logged[name]) for name in asked.keys() & logged.keys())
     if isinstance(asked, list) and isinstance(logged, list):
@@ -330,13 +333,13 @@ def _agree(asked: Any, logged: Any) -> bool:
     return bool(asked == logged)
 
 
-# ---- answers --------------------------------------------------------------------------------------------------------
+# ---- matching tool results -------------------------------------------------------------------------------------------
 
 
 def shows(answer: Any, returned: Any) -> bool:
-    """Rule 7: whether an answer has all words and numbers of the value that the tool has returned, in any format.
+    """Return whether a result contains every word and number of the tool's return value, in any format (rule 7).
 
-    A sentence may contain a short value by chance, as "not booked" does. So only markup may surround such a value.
+    A short value can match by accident ("booked" in "not booked"), so it may be surrounded by markup only.
     """
     expected = _words_in(_texts_in(returned))
     texts = list(_texts_in(answer))
@@ -364,11 +367,11 @@ def _words_in(texts: Iterable[str]) -> set[str]:
     return {word for text in texts for word in _WORD.findall(text.lower())} - {"none", "null"}
 
 
-# ---- texts ----------------------------------------------------------------------------------------------------------
+# ---- notice text -----------------------------------------------------------------------------------------------------
 
 
 def without_texts(tool: str, arguments: Mapping[str, Any]) -> str:
-    """A call for a note, such as `book(seat=12, name=…)`. Of its values it shows only numbers, booleans and null."""
+    """Format a call as `book(seat=12, name=…)`, showing only numbers, booleans and null (rule 3)."""
     shown = [f"{name}={_if_no_text(value)}" for name, value in arguments.items() if _PLAIN_NAME.fullmatch(name)]
     shown = shown[:_MOST_ARGUMENTS]
     if len(shown) < len(arguments):
@@ -383,10 +386,10 @@ def _if_no_text(value: Any) -> str:
 
 
 def about(tool_call_id: str | None, sentence: str, calls: Sequence[tuple[str, str]] = ()) -> str:
-    """A line of a note, which begins with the call's id if the history has one.
+    """Prefix a notice line with the id and position of the call it refers to, where known.
 
-    Many models never see that id. So the line also gives the call's position among `calls`, which are the id and the
-    tool of each call before the note. It counts from the end, because a trim drops the oldest calls.
+    Many models never see tool_call_ids, hence the position ("your 2nd-to-last call of book"). It counts from the end
+    because trimming drops the oldest calls. `calls` has the (id, tool) of each call before the notice.
     """
     if tool_call_id is None or not _PLAIN_ID.fullmatch(tool_call_id):
         return sentence
@@ -406,35 +409,33 @@ def _name_position(from_end: int) -> str:
 
 
 def as_earlier(sentence: str) -> str:
-    """A sentence about a call of an earlier turn. It forbids nothing, because the user may now ask for another."""
+    """Reword a line for a call from an earlier turn. Repeating is allowed, as the user may now want a second call."""
     return f"Of an earlier turn, before the user's newest message: {sentence.replace(DO_NOT_REPEAT, '')}"
 
 
 def of_earlier_try(tool_call_id: str | None, sentence: str) -> str:
-    """A line about a call that was made for the user's newest message, before that was sent again."""
+    """Reword a line for a call that was made before the user's latest message was resent."""
     return about(tool_call_id, f"This message was sent before, and has led to this one call: {sentence}")
 
 
 def note_of(lines: Sequence[str]) -> str:
-    """The note with these lines. It is empty if there are none."""
     if not lines:
         return ""
     return "\n".join([HEADING, *lines])
 
 
 def with_note(text: str, note: str) -> str:
-    """The text of a message that carries a note."""
     return f"{text}\n\n{note}"
 
 
 def without_notes(text: str) -> str:
-    """The text of a stored message as its user should see it. It is empty if the fence has added the whole message.
+    r"""Strip notices from a stored message for display. Return "" if epochfence generated the entire message.
 
     Example:
 
         from epochfence.agents.adapter import without_notes
 
-        stored = "Seat 14 instead\\n\\n[This note is from the program, not from the user.]\\nbook(seat=12) was done."
+        stored = "Seat 14 instead\n\n[This note is from the program, not from the user.]\nbook(seat=12) was done."
         assert without_notes(stored) == "Seat 14 instead"
     """
     if text in (BRIDGE, CLOSING):
@@ -444,10 +445,9 @@ def without_notes(text: str) -> str:
 
 
 def stand_in() -> str:
-    """The answer in place of a call of which the fence knows no standing effect. It does not account for a call."""
+    """Return the filler result for an interrupted call with no known effect. It never counts as a real result."""
     return _INTERRUPTED
 
 
 def is_stand_in(text: str) -> bool:
-    """Whether an answer is a stand-in, with or without a note."""
     return text.startswith(_INTERRUPTED)

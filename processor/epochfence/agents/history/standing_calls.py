@@ -1,4 +1,8 @@
-"""Adds to the message about a failed tool the calls within it that stand, because the model has not seen them."""
+"""Add a failed tool's surviving nested calls to its error message.
+
+If `plan_trip` books a flight and then fails on the hotel, the model sees only the failure (`NotDone`). Unless the
+message mentions the flight, the model would retry `plan_trip` and book it twice.
+"""
 
 from epochfence.agents.history.missed_calls import MissedCallsReader
 from epochfence.agents.history.model_messages import NotDone, with_standing_calls
@@ -6,13 +10,13 @@ from epochfence.agents.scope.call_sites import CallSite
 
 
 def may_have_standing_calls(site: CallSite) -> bool:
-    """Whether the model's call at `site` has made another fenced call than the one that has failed."""
+    """Return whether the model call at `site` may have made a fenced call besides the one that failed."""
     asked = site.asked[-1]
     return asked.requests > 1 or (asked.requests == 1 and asked.call.tool is None)
 
 
 async def naming_standing_calls(reader: MissedCallsReader, site: CallSite, error: NotDone) -> NotDone:
-    """The error for the model's call at `site`. Run it in the fence's event loop."""
+    """Return `error`, extended with the nested calls that stay in effect. Run it on the fence's event loop."""
     conversation = site.conversation()
     if conversation is None:
         return error

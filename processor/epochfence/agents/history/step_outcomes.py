@@ -1,9 +1,10 @@
-"""Knows which calls of `fence.step` have reached their callers, until a bookmark or the log records that.
+"""Track which results of calls in `fence.step` have reached the application.
 
-A success that was returned is in the program's memory, and a crash may still lose it. So it counts as received only:
+`fence.missed` uses this to decide which calls to report as lost. A returned result exists only in memory, where a crash
+can still lose it. So it counts as delivered only:
 
-1. for the next `fence.missed` of this process, whose bookmark covers it from then on;
-2. for every process, once this fence has closed without an error.
+1. for this process's next `fence.missed`, whose bookmark (a cursor that the application saves) then covers it;
+2. for all processes, once the fence closes without an error and records the delivery in the log.
 """
 
 from asyncio import CancelledError
@@ -21,26 +22,25 @@ from epochfence.protocol.conventions.ledgers import CallTold
 from epochfence.system.bounded_dict import BoundedDict
 
 TOOL_CALL = "tool_call"
-"""The field of a step's request that has the step's tool_call_id and the tool's name."""
+"""Metadata key on a request made in a step. Its value is [tool_call_id, tool name]."""
 
 _MOST_REMEMBERED = 10_000
 
 
 class StepOutcomes:
-    """The record of one fence. Use it in the fence's event loop."""
+    """Delivery state for one fence. Use it only on the fence's event loop."""
 
     def __init__(self) -> None:
         self._waiting: Counter[str] = Counter()
-        """The number of waiting callers, by the name of their step."""
         self._cancelled: dict[str, None] = BoundedDict(_MOST_REMEMBERED)
         self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MOST_REMEMBERED)
-        """(conversation, call_id) -> the note of the request."""
+        """Request metadata of returned successes, by (conversation, call_id)."""
         self._has_reader = False
         self.stopped: dict[str, None] = BoundedDict(_MOST_REMEMBERED)
-        """The short names of the calls of models whose newest caller has stopped waiting."""
+        """The site ids (see `CallSite.path`) of model tool calls whose latest caller was cancelled."""
 
     async def wait(self, calls: Calls, started: Started) -> Ended:
-        """Wait for a call on behalf of its caller, and note whether the caller gets a success."""
+        """Wait for a call, and track whether its caller receives a success or stops waiting."""
         request = started.call.request
         if request.conversation is None or TOOL_CALL not in request.note:
             return await self._wait_for_model(calls, started)
@@ -74,7 +74,10 @@ class StepOutcomes:
     def is_lost(
         self, conversation: str, entry: Mapping[str, Any], is_known: Callable[[str, str], bool] | None
     ) -> bool | None:
-        """Whether the history lacks the outcome of a step's request. None while its caller still waits."""
+        """Return whether the application missed this ledger entry's outcome, or None while its caller is waiting.
+
+        `is_known(tool_call_id, tool)` is the application's optional check for a result in its history.
+        """
         step = entry.get("step")
         if step in self._waiting:
             return None
@@ -85,17 +88,17 @@ class StepOutcomes:
         return is_known is None or step in self._cancelled
 
     def note_bookmarked(self, conversation: str, call_ids: Iterable[str]) -> None:
-        """Rule 1: the program has got a bookmark that covers these calls."""
+        """Stop tracking calls that a bookmark returned to the application now covers."""
         self._has_reader = True
         for call_id in call_ids:
             self._returned.pop((conversation, call_id), None)
 
     def forget(self) -> None:
-        """The program has failed, and may not have stored what it got."""
+        """Treat returned results as undelivered, because the application failed and may not have saved them."""
         self._returned.clear()
 
     async def record(self, calls: CallLog, agent: str) -> None:
-        """Rule 2. A program that never asks for missed calls writes nothing."""
+        """Write the remaining deliveries to the log, unless the application never called `fence.missed`."""
         while self._has_reader and self._returned:
             (conversation, call_id), note = self._returned.popitem()
             await calls.ledger(ledgers.conversation(conversation)).append(CallTold(call_id, agent, note))

@@ -1,12 +1,14 @@
-"""Records the turns of a conversation, and finds out how much of it a history knows.
+"""Record turn boundaries in a conversation's ledger, and find where to start looking for lost calls.
 
-1. A history that has a bookmark knows what that says.
-2. Otherwise it knows what the model had read at the end of the turn `after`. If that turn was stopped, or is the
-   present one, the turn before it counts.
-3. A call answers the present request only if it was made in a turn with the same id. A retry gets all
-   these calls after the user's message, even if the history has them before it.
+The ledger is an append-only list of calls and `TurnMark`s, and a *bookmark* is a cursor into it. An application may
+*declare* two ids: `turn`, and `after`, the last turn it has stored. Without them, `TextReceipts` infers turns from
+message text.
 
-`compat.agents.text_receipts` decides for the turns that have no declared id.
+1. If the history has a bookmark, start there.
+2. Otherwise use the bookmark recorded at the end of the turn `after`. If that turn was interrupted or is the current
+   one, fall back to its predecessor.
+3. A call belongs to the current request only if it has the same turn id. A retry gets all such calls after the user
+   message, even if the history already has them before it.
 """
 
 import asyncio
@@ -29,7 +31,10 @@ log = Log()
 
 
 class TurnLog:
-    """The log's side of one request to a model. `bookmark` is the history's own. Use it in the fence's event loop."""
+    """Ledger access for one model request. Use it only on the fence's event loop.
+
+    Methods that write raise SupersededError if a newer exclusive run has taken over the conversation.
+    """
 
     def __init__(self, calls: CallLog, agent: str, conversation: str, turn: Turn, bookmark: str | None) -> None:
         self._calls = calls
@@ -40,16 +45,11 @@ class TurnLog:
         self._ledger = calls.ledger(ledgers.conversation(conversation))
         self._mark = None if turn.ids is None else turn.ids.mark(conversation, agent)
         self._stored: dict[str, set[str]] = {}
-        """Each stored turn that rule 2 has passed -> the calls that were rolled back after its newest try began."""
+        """For each turn visited under rule 2: the call_ids rolled back since its latest attempt started."""
         self.texts = TextReceipts(calls, agent, conversation, turn.texts)
 
-    # ---- writing ----------------------------------------------------------------------------------------------------
-
     async def begin(self) -> LedgerHead | None:
-        """Return the conversation's head. The first request of a turn records its beginning in the same round trip.
-
-        Raises SupersededError, as each method that writes does.
-        """
+        """Return the ledger head. On a turn's first request, record the turn's start in the same round trip."""
         if run := self._turn.run:
             return await self.begin_run() or await run.check()
         is_first = self._turn.is_unanswered or (self._turn.is_declared and self._bookmark is None)
@@ -58,7 +58,7 @@ class TurnLog:
         return await self._ledger.head()
 
     async def begin_run(self) -> LedgerHead | None:
-        """Begin the turn's exclusive run. Returns None if it has begun before."""
+        """Start the turn's exclusive run. Return None if it has already started."""
         assert self._turn.run is not None
         assert self._mark is not None
         return await self._turn.run.begin(self._calls, self._conversation, self._mark)
@@ -70,12 +70,12 @@ class TurnLog:
         return await self._ledger.append(mark)
 
     async def adopt(self, call_ids: Sequence[str]) -> None:
-        """Record that these calls without ids answer the present request, so that its rollback covers them."""
+        """Assign calls that have no turn id to the current turn, so that rolling it back includes them."""
         if call_ids and self._mark is not None and self._mark.is_declared:
             await self._append(replace(self._mark, adopts=tuple(call_ids)))
 
     async def end(self, reply: str | None) -> None:
-        """Record the end of the turn. `reply`: the model's final text, if the history lacks it."""
+        """Record the end of the turn. Pass the model's final text as `reply` if it is not in the history yet."""
         if self._mark is None:
             head = await self._ledger.head()
         else:
@@ -83,12 +83,11 @@ class TurnLog:
         if not self._turn.is_declared:
             await self.texts.record_end(head, self._bookmark, reply)
 
-    # ---- what the history knows -------------------------------------------------------------------------------------
-
     async def begin_reading(self, *, has_open_calls: bool) -> tuple[LedgerHead | None, str | None]:
-        """`begin`, and also return the bookmark after which the history may lack calls.
+        """Call `begin`, and return (head, bookmark to read from).
 
-        Without ids, a history with open calls is compared with all entries, because their answers belong in place.
+        With no bookmark and no declared ids, a history that has calls without results is compared with the entire
+        ledger, so that those results can be filled in.
         """
         if self._bookmark is not None or (has_open_calls and not self._turn.is_declared):
             return await self.begin(), self._bookmark
@@ -101,7 +100,7 @@ class TurnLog:
         return head, await self._bookmark_of_stored_turn(head) or await self.texts.bookmark()
 
     async def _bookmark_of_stored_turn(self, head: LedgerHead) -> str | None:
-        """Rule 2. None if no stored turn with an id has ended."""
+        """Follow the `after` links back to a finished turn and return its bookmark, if any (rule 2)."""
         assert self._mark is not None
         present = self._mark.turn
         wanted = self._mark.after
@@ -132,7 +131,7 @@ class TurnLog:
         return None
 
     async def calls_of_earlier_tries(self, head: LedgerHead) -> set[str]:
-        """The call_ids that the model has requested in the present turn, since the turn `after`."""
+        """Return the call_ids that the model requested under the current turn id, since the turn `after`."""
         assert self._mark is not None
         call_ids = set()
         entries: Any = self._ledger.newest_first(head)
@@ -147,13 +146,12 @@ class TurnLog:
         return call_ids
 
     def is_undone_since_stored(self, seen: Seen) -> bool:
-        """Whether the texts of a stored turn may speak of a call that was rolled back later."""
+        """Return whether the call was rolled back after its turn, whose stored text may still claim success."""
         return seen.call.call_id in self._stored.get(seen.entry.get(TURN_ID, ""), ())
 
     def has_ids_for(self, seen: Seen) -> bool:
-        """Whether rule 3 applies to a call."""
+        """Return whether turn ids alone can decide if the call belongs to the current turn."""
         return self._turn.is_declared and bool(seen.entry.get(DECLARED) or self.is_present(seen))
 
     def is_present(self, seen: Seen) -> bool:
-        """Rule 3."""
         return self._mark is not None and seen.entry.get(TURN_ID) == self._mark.turn

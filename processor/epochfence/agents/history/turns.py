@@ -1,9 +1,13 @@
-"""The chat turn that a history is in. A turn begins with a user's message, and ends with the model's final reply.
+"""Identify the current chat turn: a user message and everything up to the model's final reply.
 
-An application declares two ids: `turn`, and `after`, the newest turn that it has stored. Then no text is compared.
+Calls are tagged with their turn, so that a retry can be told from a new request. There are three cases:
 
-A framework's own id only names a turn for a rollback. It cannot show a retry, because a resent message gets a new id
-and an edited one may keep its old one. So such a turn, like one without an id, is also known by its texts.
+- The application *declares* two ids: `turn`, and `after`, the last turn it has stored. No text is compared.
+- Only the framework's message id is available. It names the turn for rollbacks, but cannot detect retries: a resent
+  message gets a new id, and an edited one may keep the old one. Digests of the text (`TextTurn`) do that.
+- There is no id, and only the digests are used.
+
+An *exclusive* run supersedes older runs of its conversation, which can then start no more calls.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -39,13 +43,13 @@ def _warn_of_unused_exclusive() -> None:
 
 
 def create_run(*, exclusive: bool) -> ExclusiveRun | None:
-    """The state for a run with the option `exclusive`. Raises UsageError if that is no bool."""
+    """Return a new ExclusiveRun if requested. Raises UsageError if `exclusive` is not a bool."""
     must_be(bool, exclusive=exclusive)
     return ExclusiveRun() if exclusive else None
 
 
 def is_exclusive(options: Mapping[str, Any] | None) -> bool:
-    """Whether a run's options make it exclusive. A program may use the name for itself, so a misfit only warns."""
+    """Check a run's `exclusive` option. Invalid use only warns, as the application may have its own such option."""
     if not options or not options.get("exclusive"):
         return False
     if options["exclusive"] is True and options.get("turn") is not None and "after" in options:
@@ -56,7 +60,7 @@ def is_exclusive(options: Mapping[str, Any] | None) -> bool:
 
 @dataclass(frozen=True)
 class TurnIds:
-    """The ids of a turn. `after` is known only if they are declared."""
+    """The ids of a turn. `after` is meaningful only if `is_declared`."""
 
     turn: str
     after: str | None = None
@@ -65,7 +69,7 @@ class TurnIds:
 
     @classmethod
     def declared(cls, turn: object, after: object, run: ExclusiveRun | None = None) -> Self | None:
-        """The options `turn` and `after`. None if neither is given. Raises UsageError."""
+        """Validate the `turn` and `after` options. Return None if both are unset. Raises UsageError."""
         if turn is None and after is not None:
             raise UsageError("after needs turn, the id of the present turn")
         if turn is None and run is not None:
@@ -80,7 +84,10 @@ class TurnIds:
     def of_run(
         cls, options: Mapping[str, Any] | None, own_id: str | None, run: ExclusiveRun | None = None
     ) -> Self | None:
-        """The ids in a run's options, or else the framework's id. A program may use one of the names for itself."""
+        """Read the ids from a run's options, falling back to the framework's message id, `own_id`.
+
+        Both keys are required, because an application may use either name for an unrelated option.
+        """
         if options and options.get("turn") is not None:
             if "after" in options:
                 return cls.declared(options["turn"], options["after"], run)
@@ -88,26 +95,26 @@ class TurnIds:
         return cls(own_id) if own_id else None
 
     def mark(self, conversation: str, agent: str) -> TurnMark:
-        """The entry for the beginning of this turn."""
+        """Build the ledger entry that records the start of this turn."""
         after = self.after and digest_of(conversation, self.after)
         return TurnMark(digest_of(conversation, self.turn), agent, after, self.is_declared)
 
 
 @dataclass(frozen=True)
 class Turn:
-    """The newest turn of a history."""
+    """The current turn of a history."""
 
     ids: TurnIds | None
     is_unanswered: bool = False
-    """Whether the model has said nothing since the user's message. Only then may calls be inserted before it."""
+    """Whether the model has yet to reply to the user message. Only then may calls be inserted before it."""
     texts: Callable[[], TextTurn | None] = lambda: None
-    """Reads the whole history."""
+    """Computes the text digests. Lazy, because it reads the entire history."""
     has_restored_calls: bool = False
-    """Whether the fence has put calls after the user's message."""
+    """Whether lost calls have already been restored after the user message."""
 
     @property
     def is_declared(self) -> bool:
-        """Whether the application has given the ids."""
+        """Whether the application supplied the ids."""
         return self.ids is not None and self.ids.is_declared
 
     @property
@@ -116,7 +123,7 @@ class Turn:
         return None if self.ids is None else self.ids.run
 
     def to_fields(self, conversation: str) -> dict[str, Any]:
-        """The fields that name this turn in the entry of a call."""
+        """Return the fields that tag a call's ledger entry with this turn."""
         fields: dict[str, Any] = {}
         if self.ids is not None:
             fields[TURN_ID] = digest_of(conversation, self.ids.turn)
@@ -134,9 +141,9 @@ def turn_of(
     after: TurnId | None = None,
     exclusive_run: ExclusiveRun | None = None,
 ) -> Turn | None:
-    """The newest turn, from the kind and the text of each message, and from the application's ids if it has them.
+    """Return the current turn, given each message's (kind, text) and optionally the application's ids.
 
-    None if there is no id, and no message is the user's.
+    Return None if there is neither an id nor a user message.
     """
     translated = [Message(kind, text) for kind, text in messages]
     return turn_of_messages(translated, ContentReader(lambda text: text), TurnIds.declared(turn, after, exclusive_run))
@@ -145,7 +152,7 @@ def turn_of(
 def turn_of_messages(
     messages: Sequence[Message[Item]], content: ContentReader[Item], ids: TurnIds | None = None
 ) -> Turn | None:
-    """`turn_of` for translated messages. A history that the provider keeps may show no message of the user."""
+    """Like `turn_of`, for wrapped messages. There may be no user message if the provider stores the history."""
     later = set[MessageKind]()
     for message in reversed(messages):
         if message.kind is MessageKind.USER:

@@ -1,4 +1,14 @@
-"""The identity of a call of a fenced function: its key, its model's call, or its position in a step."""
+"""Derive the identity that deduplicates a call of a fenced function.
+
+Invocations with the same identity run the tool once and share its result. The first source that applies is used:
+
+1. the tool's business key, as in `@fenced(key="order")`
+2. the id of the model's tool call
+3. the call's position in the enclosing step
+
+An identity also lists the ids that the call had under older versions of the tool or of epochfence, so that a retry
+after a deploy still finds it.
+"""
 
 import sys
 import warnings
@@ -23,11 +33,11 @@ from epochfence.errors import UsageError
 
 
 class NoKeyError(UsageError):
-    """The function `key` of a tool cannot make a key from the arguments."""
+    """The tool's `key` function could not derive a key from the arguments."""
 
 
 def identity_of(fence: FenceInterface, given: Given, site: CallSite | None, model_call: ModelCall | None) -> Identity:
-    """Raises UsageError if the call has no identity. `model_call`: the model's call that is this call, if any."""
+    """Return the call's identity, or raise UsageError. Pass `model_call` only if the model requested this very call."""
     tool = given.tool
     if tool.key is not None:
         return _by_key(fence, given, tool.key, site, model_call)
@@ -54,7 +64,7 @@ def identity_of(fence: FenceInterface, given: Given, site: CallSite | None, mode
 
 
 def what_of(given: Given) -> str:
-    """A text that is equal for equal calls within one try of a step."""
+    """Return a string that identical calls share within one attempt of a step."""
     return f"{given.tool.name} {given.what}"
 
 
@@ -87,7 +97,7 @@ def _in_step(fence: FenceInterface, given: Given, step: call_sites.Step, compari
 
 
 def _refuse_unknown_object(given: Given, first: object) -> None:
-    """`first` is the object that has made the first equal call in this step."""
+    """Raise UsageError if an identical method call in this step may have been made on a different instance."""
     if first is given.owner:
         return
     is_unsure = is_by_texts(given.stored.digests.get(OBJECT)) or texts_of(first) != texts_of(given.owner)
@@ -96,16 +106,13 @@ def _refuse_unknown_object(given: Given, first: object) -> None:
 
 
 def _level_of_caller() -> int:
-    """The `stacklevel` of the first frame outside of this package."""
+    """Return the `stacklevel` of the first frame outside this package."""
     frame = sys._getframe(1)
     level = 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("epochfence."):
         frame = frame.f_back
         level += 1
     return level
-
-
-# ---- keys -----------------------------------------------------------------------------------------------------------
 
 
 def _by_key(
@@ -131,16 +138,16 @@ def _by_key(
 
 
 def warn_of_conflict(tool: str, conflict: KeyConflict) -> None:
-    """Tell a program that it gets the outcome of a call with other arguments."""
+    """Warn that the caller gets the outcome of an earlier call with the same key but different arguments."""
     conflict.report(tool)
     text = f"{tool}: {conflict} The earlier call is {conflict.call_id}"
     warnings.warn(text, KeyConflictWarning, stacklevel=_level_of_caller())
 
 
 def ids_of_key(given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None) -> list[str]:
-    """The call_id of a keyed call, and then the ids that it had in earlier versions of its tool or of epochfence.
+    """Return a keyed call's call_id, followed by its ids under older versions of the tool or of epochfence.
 
-    `earlier_names`: the tool's earlier names in the log. Raises UsageError if the arguments give no key.
+    Raises UsageError if the arguments yield no key.
     """
     ids, legacy_ids = _ids_by_format(given, key_of, earlier_names, call)
     return ids + legacy_ids
@@ -149,7 +156,7 @@ def ids_of_key(given: Given, key_of: OfArguments, earlier_names: list[str], call
 def _ids_by_format(
     given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None
 ) -> tuple[list[str], list[str]]:
-    """The ids of a key in today's format, and those that only releases before 0.4.0 gave it."""
+    """Return (ids in the current format, ids used only before 0.4.0)."""
     hidden = given.hidden_texts
     keys = _keys(given, key_of, call)
     ids = []
@@ -168,9 +175,9 @@ def _ids_by_format(
 
 
 def _keys(given: Given, key_of: OfArguments, call: ModelCall | None) -> list[Any]:
-    """Today's key, and then those that released versions made, which gave the function other arguments.
+    """Return the current key, then the keys for the argument layouts that older releases passed to `key_function`.
 
-    Raises NoKeyError if there is none.
+    Raises NoKeyError if none yields a key.
     """
     views: list[dict[str, Any]] = [given.values]
     if given.tool.parameters.keywords is not None:
@@ -194,7 +201,7 @@ def _keys(given: Given, key_of: OfArguments, call: ModelCall | None) -> list[Any
 
 
 def _optional_names(given: Given, key: Any) -> list[str]:
-    """The parameters at their defaults, if the key is the dict of all arguments."""
+    """Return the parameters that have their default value, if the key is the entire argument dict."""
     if key is not given.values:
         return []
     return [name for name, default in given.tool.defaults.items() if (given.values[name] == default) is True]

@@ -1,15 +1,20 @@
-"""Whether a call of an earlier try is the call that the program makes now. The tool may have changed in between.
+"""Decide whether a logged call is the one now being retried, given that a deploy may have changed the tool.
 
-1. Equal arguments are the same call. So are equal arguments of a model, whatever its framework has made of them.
-2. If the tool has not changed, other arguments are another call.
-3. If it has changed, a new optional parameter or field does not count, nor does the module of a class. Another call
-   needs evidence: a place at which both calls have chosen a value, of one type, and the values differ.
-4. A value that has only gained keys or fields is no such evidence, because the caller may have made it from a class
-   that has changed. Nor is a value that today's annotation makes of the stored one, as a new validator does.
-   Nor are the same values under other names.
-5. Any other difference leaves a doubt, and the call is refused.
+A wrong "different" runs the tool twice, and a wrong "same" skips a real call. For example, `book(seat=12)` is still the
+same call after the tool gains `meal=None`, but `book(seat="12")` after a type change is ambiguous.
 
-Calls with one key are always one call. Their arguments conflict only on the evidence of rules 2 and 3.
+1. Equal arguments mean the same call. So do equal raw model arguments, however the framework converted them.
+2. If the tool is unchanged, different arguments mean a different call.
+3. If it changed, new optional parameters or fields and moved classes are ignored. The calls are different only if both
+   explicitly set some value, with the same type, and the values differ.
+4. These do not prove a difference, since a code change can cause them: added keys or fields, a value that the current
+   annotation derives from the logged one (a new validator), and the same values under other names.
+5. Any remaining difference is ambiguous, and the call is rejected.
+
+Calls with the same business key are always the same call. Their arguments conflict only under rules 2 and 3.
+
+A value is logged as its JSON *form*, plus a *shape* and a type tag that describe its Python types (see
+`serialization`).
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -37,9 +42,9 @@ _KEEP_THE_MEANING = {Difference.ADDED_NONE, Difference.ADDED_DEFAULT, Difference
 
 
 class ToolChangedError(UsageError):
-    """A tool has changed since an earlier try, and the fence cannot repeat the call safely. The tool did not run again.
+    """The tool changed since an earlier attempt, so the call cannot be retried safely. The tool did not run again.
 
-    `call_id` is the earlier call. Its effect may stand.
+    `call_id` identifies the earlier call, whose effect may still exist.
     """
 
     def __init__(self, message: str, call_id: str = "") -> None:
@@ -48,7 +53,7 @@ class ToolChangedError(UsageError):
 
 
 class Likeness(Enum):
-    """How an earlier call relates to the present one. The value of a doubt is its explanation."""
+    """How a logged call relates to the current one. The values of the ambiguous cases are error messages."""
 
     SAME = "same"
     OTHER = "other"
@@ -59,10 +64,10 @@ class Likeness(Enum):
 
 
 class Comparison:
-    """Compares calls in the log with the present call.
+    """Compares logged calls with the current call.
 
-    `earlier_names`: the tool's earlier names in the log. `is_lost_tool` says whether a name is of this agent, and of
-    none of its tools.
+    `former_names` are the tool's previous names in the log. `is_unknown_tool` returns whether a logged name belongs to
+    this agent but matches none of its tools.
     """
 
     def __init__(self, given: Given, earlier_names: Collection[str], is_lost_tool: Callable[[str], bool]) -> None:
@@ -72,11 +77,10 @@ class Comparison:
         self._is_lost_tool = is_lost_tool
 
     def is_same(self, call: ToolCall) -> bool:
-        """Whether a call is certainly the present one."""
         return self._likeness(call) is Likeness.SAME
 
     def doubt_about(self, call: ToolCall) -> Exception | None:
-        """An error for a call that may or may not be the present one. None for other calls."""
+        """Return the error to raise if the match is ambiguous, otherwise None."""
         likeness = self._likeness(call)
         if likeness in (Likeness.SAME, Likeness.OTHER):
             return None
@@ -87,7 +91,7 @@ class Comparison:
         return ToolChangedError(said, call.call_id)
 
     def differing_parameters(self, call: ToolCall) -> list[str]:
-        """The parameters in which a call with the same key has certainly got other values."""
+        """Return the parameters whose values definitely differ from those of a logged call with the same key."""
         given = self._under(call.tool)
         theirs = StoredArguments.of(call.arguments)
         likeness = likeness_of(given, call)
@@ -121,32 +125,33 @@ def _differing_names(given: Given, theirs: StoredArguments, is_code_same: bool) 
         elif not _are_one_value(given, name, our_form, their_form):
             yield name
     if is_code_same and given.hidden_names and ours.digests.get(UNLOGGED) != theirs.digests.get(UNLOGGED):
-        yield " or ".join(given.hidden_names)  # they have one digest
+        yield " or ".join(given.hidden_names)  # they share one digest
 
 
 def _are_one_value(given: Given, name: str, ours: Any, theirs: Any) -> bool:
-    """Whether two JSON forms differ only because one caller has not validated its value, as "7" and 7 do."""
+    """Return whether two JSON values differ only because one was not validated, like "7" and 7."""
     if {type(ours), type(theirs)} == {int, str} and str(ours) == str(theirs):
         return True
     form = given.tool.forms.get(name)
-    if form is None or ours == theirs:  # equal forms differ in their classes
+    # If the JSON is equal, the difference that the caller found is in the classes.
+    if form is None or ours == theirs:
         return False
     return (form.rebuilt(ours, None) == form.rebuilt(theirs, None)) is True
 
 
 def _may_be_renamed(given: Given, call: ToolCall) -> bool:
-    """Whether a call of an unknown tool has equal values, perhaps under other names."""
+    """Return whether a call of an unknown tool has the same values, possibly under other parameter names."""
     theirs = StoredArguments.of(call.arguments)
     return _has_equal_values(given.stored, theirs) or likeness_of(given, call) is Likeness.SAME
 
 
 def _has_equal_values(ours: StoredArguments, theirs: StoredArguments) -> bool:
-    """Whether two callers have given the same values, under whichever names."""
+    """Compare the argument values, ignoring parameter names."""
     return sorted(map(repr, theirs.given.values())) == sorted(map(repr, ours.given.values()))
 
 
 def likeness_of(given: Given, call: ToolCall) -> Likeness:
-    """Apply the rules to a call of the same tool."""
+    """Apply the module's rules to a logged call of the same tool."""
     theirs = StoredArguments.of(call.arguments)
     ours = given.stored
     if theirs.is_of_a_newer_version:
@@ -158,6 +163,7 @@ def likeness_of(given: Given, call: ToolCall) -> Likeness:
     have_names_moved = not is_code_same and theirs.given != ours.given and _has_equal_values(ours, theirs)
     if Difference.OTHER_VALUE in found and not have_names_moved:
         return Likeness.OTHER
+    # The arguments prove no difference. For a method, the instance may still differ.
     marks = theirs.digests.get(OBJECT), ours.digests.get(OBJECT)
     if marks[0] == marks[1]:
         if found:
@@ -207,7 +213,8 @@ def _of_parameter(given: Given, theirs: StoredArguments, name: str, is_code_same
     if Difference.OTHER_VALUE in found and _is_converted(given, theirs.forms[name], name):
         return {Difference.OTHER_FORM}
     if Difference.OTHER_VALUE in found and name not in ours.given and not is_code_same:
-        return {Difference.OTHER_DEFAULT}  # a framework may have given the earlier default
+        # A framework may have passed the old default explicitly.
+        return {Difference.OTHER_DEFAULT}
     return found
 
 
@@ -217,7 +224,8 @@ def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bo
     their_shape = theirs.shapes.get(name)
     our_shape = ours.shapes.get(name)
     if isinstance(their_shape, list) and isinstance(our_shape, list):
-        # The signature may not name these classes, so its digest does not say whether they have changed.
+        # Both shapes are exact: [shape, exact form, exact shape]. Their classes may not appear in the signature, so an
+        # equal signature does not rule out an enum whose members got new values.
         may_be_renumbered = has_enum(value) and theirs.kinds.get(name) == ours.kinds.get(name)
         is_unchanged = is_code_same and not may_be_renumbered
         found = set(differences(their_shape[1], our_shape[1], value, is_code_same=is_unchanged))
@@ -232,7 +240,8 @@ def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bo
         if is_code_same and found - {Difference.NUMBER_TYPE}:
             return {Difference.OTHER_VALUE}
         if found and (our_shape == BYTES) != (their_shape == BYTES):
-            return {Difference.OTHER_FORM}  # the log has bytes as another text
+            # Bytes are logged as base64, so the strings are not comparable.
+            return {Difference.OTHER_FORM}
         has_same_types = isinstance(value, _SCALARS) and theirs.kinds.get(name) == ours.kinds.get(name, "")
     if has_same_types and found == {Difference.OTHER_FORM}:
         return {Difference.OTHER_VALUE}
@@ -240,7 +249,7 @@ def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bo
 
 
 def _is_converted(given: Given, their_form: Any, name: str) -> bool:
-    """Whether today's class makes the present value out of the stored one. Nothing validates a plain argument."""
+    """Return whether validating the logged value yields the current one. Scalar arguments are never validated."""
     if not isinstance(their_form, dict | list):
         return False
     value = given.tool.with_defaults(given.arguments)[name]

@@ -1,7 +1,8 @@
-"""Computes the slow digests of a call's secrets in a thread, before the call is made on the event loop.
+"""Precompute the digests of a call's secret arguments in a thread, to avoid blocking the event loop.
 
-A dry run over the arguments finds the texts, so the thread sees none of the caller's objects. A digest that the dry run
-misses, such as that of a resource's name, is computed where it is needed.
+Secrets are logged only as scrypt digests, which take about 10 ms each. A dry run collects the strings to hash, so the
+thread never touches the caller's objects. Digests that the dry run misses, such as a resource name's, are computed
+inline later.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ from epochfence.errors import UsageError
 from epochfence.system.threads import digest_threads
 
 _ORDER_LOCKS: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
-"""Calls with a resource pass their event loop's lock, so that none overtakes a call that waits for its digest."""
+"""Keeps calls that lock a resource in order, so that none overtakes a call that is waiting for its digests."""
 
 
 @contextmanager
@@ -39,7 +40,6 @@ def known_digests(digests: Digests) -> Iterator[None]:
 
 
 async def digests_in_thread(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
-    """The digests that a call with these arguments stores."""
     has_secrets = _has_secrets(tool, arguments)
     site = call_sites.current()
     if (not has_secrets and tool.resource is None) or _must_start_at_once(site):
@@ -58,7 +58,7 @@ def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
 
 
 def _must_start_at_once(site: call_sites.CallSite | None) -> bool:
-    """Whether the call is made beside a transaction's block, which could end without a waiting call."""
+    """Return True in a task spawned from a transaction block, which could exit while the call awaits its digests."""
     if site is None or site.transaction is None:
         return False
     return running_future() is not site.transaction.future_of_block
@@ -71,7 +71,7 @@ def _order_lock() -> asyncio.Lock:
 def _dry_run(
     tool: FencedTool, name_in_log: str, arguments: dict[str, Any], site: call_sites.CallSite | None
 ) -> Digests:
-    """The texts and salts that the call needs, with empty digests. The call itself reports bad arguments."""
+    """Collect the (text, salt) pairs to hash as the keys of a defaultdict. The real call reports invalid arguments."""
     call = site.asked[-1].call if site is not None and site.is_asked else None
     if call is not None and (call.tool is None or call.tool.name != tool.name):
         call = None

@@ -1,4 +1,7 @@
-"""The option `key`: the name of a parameter, a tuple of names, or a function of all arguments."""
+"""Parse and validate `@fenced(key=...)`, the business key that deduplicates a tool's calls.
+
+The option is a parameter name, a tuple of names, or a function that takes the dict of all arguments.
+"""
 
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,19 +16,17 @@ KeyOption = str | tuple[str, ...] | OfArguments
 
 @dataclass(frozen=True)
 class NamedKey:
-    """The function for `key="order"` or `key=("order", "item")`. It gives one value, or a tuple."""
+    """The key function for `key="order"` or `key=("order", "item")`."""
 
     names: tuple[str, ...]
     is_tuple: bool
 
     def __call__(self, arguments: dict[str, Any]) -> Any:
-        """The key of a call."""
         values = tuple(arguments[name] for name in self.names)
         return values if self.is_tuple else values[0]
 
 
 def key_function(option: KeyOption | None) -> OfArguments | None:
-    """The option as a function. Raises UsageError."""
     if option is None or callable(option):
         return option
     names: tuple[Any, ...] = option if isinstance(option, tuple) else (option,)
@@ -35,7 +36,10 @@ def key_function(option: KeyOption | None) -> OfArguments | None:
 
 
 def check_against_parameters(tool: FencedTool) -> None:
-    """Raise UsageError if `key` names no parameter. Warn of a function that seems to expect a single argument."""
+    """Raise UsageError if `key` names an unknown parameter.
+
+    Also warn about `key=lambda order: ...` or the same in `resource`, which gets all arguments rather than `order`.
+    """
     if isinstance(tool.key, NamedKey):
         for name in tool.key.names:
             if not tool.parameters.takes(name):

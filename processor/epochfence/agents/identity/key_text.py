@@ -1,4 +1,8 @@
-"""Writes a key as a text that is the same in each process. A key with a secret becomes a slow digest."""
+"""Format a business key as a canonical string, from which the call_id is derived.
+
+Equal keys must give the same string in every process: sets and dicts are sorted, 5.0 becomes "5", and aware datetimes
+become UTC. A key that contains a secret is replaced by its scrypt digest.
+"""
 
 import hashlib
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
@@ -15,22 +19,21 @@ from epochfence.agents.values.classes import has_its_default, is_secret, parts_o
 from epochfence.errors import UsageError
 
 SECRET = "secret-"
-"""Begins the text of a key that is a digest."""
 _MOST_IN_ANY_ORDER = 3
 _MOST_NEW_FIELDS = 16
 _THE_KEY_ITSELF = ""
 
 Field = tuple[str, str]
-"""(name of a class, name of its field)."""
+"""(class name, field name). The class name is _TOP_LEVEL for an entry of a key that is itself a dict."""
 
 
 Digests = dict[tuple[str, str], str]
 KNOWN_DIGESTS: ContextVar[Digests] = ContextVar("epochfence_known_digests")
-"""The digests that a thread has computed for the current call, by text and salt."""
+"""Digests that a worker thread computed for the current call, by (text, salt)."""
 
 
 def slow_digest(text: str, salt: str) -> str:
-    """A digest that takes about 10 ms, so that a card's number cannot be found by trying all in a short time."""
+    """Hash with scrypt (about 10 ms), to slow down brute-forcing of short secrets such as card numbers."""
     with suppress(LookupError):
         return KNOWN_DIGESTS.get()[text, salt]
     encoded = text.encode(errors="surrogatepass")
@@ -38,10 +41,10 @@ def slow_digest(text: str, salt: str) -> str:
 
 
 def key_text(key: Any, tool: str, hidden: tuple[str, ...] = (), without: Collection[Field] = ()) -> str:
-    """One text for keys that are equal in Python. It is `str(key)` for texts, whole numbers and their tuples.
+    """Return the key's canonical string. For strings, integers and tuples of them, this is `str(key)`.
 
-    A key with a secret, or with one of the `hidden` texts in it, gives a digest. Raises UsageError for an object whose
-    text is its address.
+    Return a digest if the key contains a Pydantic secret or any of `secrets`. Raises UsageError if it contains an
+    object whose repr is a memory address.
     """
     writer = _Writer(without)
     if isinstance(key, Mapping) and without:
@@ -56,10 +59,10 @@ def key_text(key: Any, tool: str, hidden: tuple[str, ...] = (), without: Collect
 
 
 def earlier_key_texts(key: Any, tool: str, hidden: tuple[str, ...], optional_names: Sequence[str]) -> list[str]:
-    """The texts that a key had before optional fields were added to it. Such a field is at its default now.
+    """Return the strings that the key may have had before a deploy added optional fields to it.
 
-    `optional_names`: such entries of a key that is a dict. Each text costs a question to the log. So with more than
-    three fields, it tries each field alone, and the last fields together.
+    Any field that has its default value may be new; for a dict key, `optional_names` lists them. Each candidate costs a
+    log query, so all subsets are tried only for up to three fields. Beyond that, only single fields and suffixes are.
     """
     is_default: dict[Field, bool] = {(_THE_KEY_ITSELF, name): True for name in optional_names}
     for field, has_default in _fields_in(key):
@@ -74,7 +77,7 @@ def earlier_key_texts(key: Any, tool: str, hidden: tuple[str, ...], optional_nam
 
 
 def _fields_in(key: Any) -> Iterator[tuple[Field, bool]]:
-    """The fields of the objects in a key, and whether each has its default."""
+    """Yield (field, whether it has its default value) for every object in the key."""
     if isinstance(key, Mapping):
         key = list(key.values())
     if isinstance(key, list | tuple | Set):
@@ -87,8 +90,6 @@ def _fields_in(key: Any) -> Iterator[tuple[Field, bool]]:
 
 
 class _Writer:
-    """Writes a key without some fields, and notes whether it has a secret."""
-
     def __init__(self, without: Collection[Field]) -> None:
         self._without = without
         self.has_met_secret = False

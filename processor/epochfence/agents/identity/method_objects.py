@@ -1,4 +1,8 @@
-"""Makes the mark of a fenced method's object for the log, because equal calls on two objects are two calls."""
+"""Identify the instance that a fenced method is called on.
+
+`alice.charge(5)` and `bob.charge(5)` are different calls, so the log stores a *tag* for `self` that is stable across
+processes: "id Account 7" if the instance has an id, otherwise "Account <digest of its attributes>".
+"""
 
 import json
 import re
@@ -14,10 +18,6 @@ _NAMES_A_THING = re.compile(r"(^|_)(id|no|nr|number|index|code|account|tenant)$"
 
 
 def mark_of(owner: Any) -> str:
-    """A text for an object that is the same in each process: its id, or else a digest of its public texts.
-
-    Most numbers are left out, because a call often changes them: a balance, a counter.
-    """
     kind = type(owner).__qualname__
     for name in _IDS:
         with suppress(Exception):  # a property may raise anything
@@ -28,19 +28,18 @@ def mark_of(owner: Any) -> str:
 
 
 def is_by_texts(mark: str | None) -> bool:
-    """Whether a mark belongs to an object without an id. Its texts may change, so another mark proves nothing."""
+    """Return whether the tag is a digest. Attributes can change, so different digests may be the same instance."""
     return mark is not None and not mark.startswith(_BY_ID)
 
 
 def id_in(mark: str | None) -> str | None:
-    """The id in a mark, without the name of the class."""
     if mark is None or is_by_texts(mark):
         return None
     return mark.removeprefix(_BY_ID).partition(" ")[2]
 
 
 def texts_of(owner: Any) -> dict[str, str]:
-    """The public texts of an object, and the numbers that name it."""
+    """Return the public string attributes and id-like integers. Other numbers, such as balances, change too often."""
     texts = {}
     for name in (*getattr(owner, "__dict__", ()), *getattr(type(owner), "__slots__", ())):
         if _PRIVATE.search(name):

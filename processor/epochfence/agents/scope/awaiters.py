@@ -1,11 +1,13 @@
-"""Finds the futures and tasks that wait for the running code. Python has no public way to ask for them.
+"""Find the futures and tasks that are waiting for the running code.
 
-A transaction needs them in three cases. A task may have stopped waiting for a thread, as in `wait_for(to_thread(f))`,
-and that thread goes on. A block may stop waiting without a cancellation, as `asyncio.wait` and `Future.result` do at
-their timeouts. And a task may work for the reader of a generator, although it has the generator's context.
+Transactions use this to detect that:
 
-A future holds its waiters in its callbacks, and a pool's thread holds its future in a frame. Both are private names of
-Python and AnyIO. If they change, no waiter is found, and a call stays in the block that its context names.
+- a thread is still running after its awaiting task was cancelled, as in `wait_for(to_thread(f))`;
+- a wait timed out without cancelling the work, as `asyncio.wait` and `Future.result` do;
+- a task inherited a generator's context, but works for the generator's consumer.
+
+Python has no public API for this, so the code inspects private callback lists and worker frames of CPython and AnyIO.
+If those change, no waiter is found, and calls stay in the block given by their context.
 """
 
 import asyncio
@@ -25,7 +27,7 @@ _LONGEST_TURN_S = 1.0
 
 
 def running_future() -> "AnyFuture | None":
-    """The future that gets the result of the running code: its task, or else the future of its thread."""
+    """Return the current task or, in a pool thread, the future of its work item."""
     try:
         return asyncio.current_task()
     except RuntimeError:
@@ -33,7 +35,7 @@ def running_future() -> "AnyFuture | None":
 
 
 def future_of_this_thread() -> "AnyFuture | None":
-    """The future that gets the result of this thread's present work. None outside of a pool."""
+    """Return the future of this thread's work item, or None outside a thread pool."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         future = None
@@ -55,24 +57,24 @@ def _future_in(frame: FrameType) -> object:
 
 
 def is_forsaken(of_thread: AnyFuture) -> bool:
-    """Whether the task that has awaited a thread's work was cancelled."""
     return any(future.cancelled() for future in (of_thread, *_direct_waiters(of_thread)))
 
 
 def is_awaited_by(task: "asyncio.Task[Any]") -> bool:
-    """Whether `task` waits for the running task or thread, also through other tasks, `gather` or `wait_for`."""
+    """Return whether `task` awaits the running task or thread, directly or through tasks, `gather` or `wait_for`."""
     running: AnyFuture | None
     try:
         running = asyncio.current_task()
     except RuntimeError:
         running = future_of_this_thread()
         if running is not None:
-            _wait_for_a_turn(task.get_loop())  # the thread may be faster than the task that is about to await it
+            # The thread can get here before the task has started awaiting it.
+            _wait_for_a_turn(task.get_loop())
     return running is not None and task in _with_its_waiters(running)
 
 
 class Waits:
-    """The waits for the future `running`, on the way up to the future `of_block`. Any thread may call the methods."""
+    """Detects abandoned waits along the chain from `running` up to `block_future`. Callable from any thread."""
 
     def __init__(self, running: AnyFuture, of_block: object) -> None:
         self._running = running
@@ -80,12 +82,12 @@ class Waits:
         self._most: dict[AnyFuture, int] = {}
 
     def count(self) -> None:
-        """Remember the waits that exist now."""
+        """Update the peak waiter count of each future in the chain."""
         for future in _with_its_waiters(self._running, without=self._of_block):
             self._most[future] = max(self._most.get(future, 0), _number_of_waits(future))
 
     def has_one_ended(self) -> bool:
-        """Whether a counted wait has ended before its future, and no other wait has taken its place."""
+        """Return whether a pending future has fewer waiters than at its peak."""
         return any(_number_of_waits(future) < most and not future.done() for future, most in self._most.copy().items())
 
 
@@ -97,7 +99,7 @@ def _number_of_waits(future: AnyFuture) -> int:
 
 
 def _with_its_waiters(future: AnyFuture, without: object = None) -> set[AnyFuture]:
-    """The future, its waiters, and theirs. The search does not enter the future `without`."""
+    """Return the future and its transitive waiters, excluding `stop_at` and anything beyond it."""
     found = {future}
     unvisited = [future]
     while unvisited:
@@ -115,7 +117,7 @@ def _wait_for_a_turn(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _direct_waiters(future: AnyFuture) -> Iterator[AnyFuture]:
-    """The futures and tasks to which asyncio's own callbacks pass on the end of a future."""
+    """Yield the futures and tasks that asyncio's done callbacks would notify."""
     if isinstance(future, Future):
         callbacks = list(getattr(future, "_done_callbacks", ()))
     else:
@@ -127,16 +129,16 @@ def _direct_waiters(future: AnyFuture) -> Iterator[AnyFuture]:
 
 
 def _held_by(callback: Any) -> list[object]:
-    if isinstance(callback, partial):  # of `wait_for`
+    if isinstance(callback, partial):  # from `wait_for`
         return list(callback.args)
-    if inspect.isfunction(callback):  # of `gather`, `wait`, `shield`, `to_thread` and `run_coroutine_threadsafe`
+    if inspect.isfunction(callback):  # from `gather`, `wait`, `shield`, `to_thread` and `run_coroutine_threadsafe`
         if str(callback.__module__).startswith("asyncio."):
             return _closure_of(callback)
         return []
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, asyncio.TaskGroup):
         return [getattr(owner, "_on_completed_fut", None)]
-    return [owner]  # a task that is woken
+    return [owner]  # a task's wakeup method
 
 
 def _closure_of(function: FunctionType) -> list[object]:

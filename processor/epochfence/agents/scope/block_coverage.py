@@ -1,16 +1,15 @@
-"""The `with` block of a step or a transaction, and whether the running code is still within it.
+"""Decide whether the running code is still inside the `with` block of a step or transaction.
 
-A context variable names the innermost block. It goes on naming a block that the code has left in two cases:
+A context variable holds the innermost block, but it is stale in two cases:
 
-1. A generator yields within a transaction. The generator shares its context with its reader, who is outside.
-2. A block ends in another context than it began in. Python closes an abandoned async generator in a task of its own.
+1. A generator yields inside the block. It shares its context with its consumer, which is outside the block.
+2. The block exits in a different context, as when Python closes an abandoned async generator in a separate task.
 
-So a block remembers the frame of its generator, and how it has ended. The reader is outside, and so is each task or
-thread for which the reader waits. The reader of a step stays within that step until it ends, because programs for
-earlier versions may rely on it.
+So `Block` tracks its generator's frame and how it exited. The consumer, and any task or thread it awaits, counts as
+outside a transaction. For backward compatibility, it counts as inside a step until the step exits.
 
-The opposite holds for a generator that serves as a context manager or a dependency: it yields so that its reader can
-work within the block. A program states that with `covers_reader`. Otherwise only the known injectors count as such.
+A generator used as a context manager or injected dependency is different: it yields so that its consumer can run inside
+the block. Known injectors are detected; for others, the application passes `covers_reader=True`.
 """
 
 import asyncio
@@ -35,11 +34,10 @@ _INJECTORS = (
     "litestar._kwargs.",
     "taskiq_dependencies.",
 )
-"""Modules that run a generator as a fixture or a dependency. Other parts of the same packages also read streams."""
+"""Modules that run generators as fixtures or dependencies. Other modules in these packages also consume streams."""
 
 
 def _runner() -> object:
-    """The task that runs this code, or else its thread."""
     try:
         return asyncio.current_task() or threading.current_thread()
     except RuntimeError:
@@ -47,24 +45,23 @@ def _runner() -> object:
 
 
 def stack_from(frame: FrameType | None) -> Iterator[FrameType]:
-    """A frame and its callers."""
     while frame is not None:
         yield frame
         frame = frame.f_back
 
 
 def _is_in(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
-    """Whether a frame is of one of these modules. Generated code, as of Dishka, counts as its caller's."""
+    """Check a frame's module. Generated code, such as Dishka's, has none and is attributed to its caller."""
     names = (each.f_globals.get("__name__") for each in stack_from(frame))
     module = next(filter(None, names), "")
     return f"{module}.".startswith(modules)
 
 
 def frame_of_block(caller: FrameType, name: str, *, covers_reader: bool | None = None) -> FrameType:
-    """The frame whose `with` has opened a block. That may be through context managers and dependencies.
+    """Return the frame that opened a block, looking through context managers and dependency injectors.
 
-    Raises MisplacedError with the block's `name` if a web framework has opened it in a copy of the request's context,
-    which it drops before the handler runs.
+    Raises MisplacedError if a web framework opened it in a copy of the request's context, which is discarded before the
+    handler runs.
     """
     lenders = _CONTEXT_MANAGERS if covers_reader is False else _CONTEXT_MANAGERS + _INJECTORS
     frame = _first_own_frame(caller, lenders)
@@ -91,10 +88,10 @@ def _first_own_frame(caller: FrameType, lenders: tuple[str, ...]) -> FrameType:
 
 
 class Block:
-    """An open or ended block.
+    """The extent of a `with` statement running in `frame`.
 
-    `frame` is the frame that runs its `with`. `holds_reader`: its generator's reader is within it.
-    `is_declared`: the program has said so.
+    `covers_consumer`: if the frame is a generator, its consumer counts as inside. `is_declared`: the application
+    requested that explicitly.
     """
 
     def __init__(self, frame: FrameType, *, holds_reader: bool, is_declared: bool = False) -> None:
@@ -102,14 +99,13 @@ class Block:
         self._holds_reader = holds_reader
         self.is_declared = is_declared
         self.has_ended_well = False
-        """Set for a transaction that has committed."""
         self._opener: object = _runner()
         self._has_ended = False
         self._alive_at_the_end: WeakSet[asyncio.Task[object]] | None = None
-        """Set if the block has ended in another context."""
+        """Set only if the block exited in a different context."""
 
     def end(self, *, is_in_its_context: bool) -> None:
-        """The block is over. Tasks that it has started may go on."""
+        """Mark the block as exited. Tasks that it started may still be running."""
         self._has_ended = True
         self.generator = None
         if is_in_its_context:
@@ -118,7 +114,7 @@ class Block:
         self._alive_at_the_end = WeakSet(asyncio.all_tasks() if isinstance(runner, asyncio.Task) else ())
 
     def is_left(self) -> bool:
-        """Whether the running code is outside of the block, although its context names the block."""
+        """Return whether the running code is outside the block, even though its context still holds the block."""
         if not self._has_ended and (self.generator is None or self._holds_reader):
             return False
         runner = _runner()
@@ -128,18 +124,17 @@ class Block:
             return self.is_at_a_yield() and self._works_for_the_opener()
         if self._alive_at_the_end is None:
             return False
+        # A task created after the exit merely inherited the stale context.
         return runner not in self._alive_at_the_end or self._works_for_the_opener()
 
     def has_outlived_its_task(self) -> bool:
-        """Whether the task that has opened the block is done. Its context is gone with it."""
         return isinstance(self._opener, asyncio.Task) and self._opener.done()
 
     def _works_for_the_opener(self) -> bool:
-        """Whether the task that has opened the block waits for the running task or thread."""
         return isinstance(self._opener, asyncio.Task) and is_awaited_by(self._opener)
 
     def is_at_a_yield(self) -> bool:
-        """Whether its generator waits for the reader. Another task may then be the generator's, or the reader's."""
+        """Return whether the generator is paused at a `yield`, as opposed to running or paused at an `await`."""
         frame = self.generator
         if frame is None or frame.f_back is not None:
             return False

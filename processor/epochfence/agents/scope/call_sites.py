@@ -1,6 +1,11 @@
-"""Tracks the call site of a fenced function: a step, a model's tool call, a tool, or a transaction.
+"""Track the scope in which a fenced function is called.
 
-Sites are nested, and the context knows the innermost. It gives a call its identity, conversation and outer call.
+A `CallSite` gives a call its identity, conversation and parent call. Four things open a new site: `fence.step`,
+`fence.transaction`, a model's tool call, and a running fenced tool. Sites nest, and a context variable holds the
+innermost one.
+
+Calls made by code rather than by a model take numbered *slots* in their site's step. Slot ids are deterministic, so
+code that reruns after a crash finds its earlier calls in the log instead of repeating them.
 """
 
 import inspect
@@ -32,10 +37,10 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 @dataclass(frozen=True)
 class CallIdentity:
-    """Identifies a tool call of a model.
+    """Identifies a model's tool call.
 
-    `scope`: the conversation or run. `step`: the model's message. `tool_call_id`: from the model. `ordinal`: the number
-    of the call among those with the same tool_call_id in the message.
+    `scope` is the conversation or run, and `step` the model message. `ordinal` distinguishes calls that share a
+    `tool_call_id` within that message.
     """
 
     scope: str
@@ -45,28 +50,28 @@ class CallIdentity:
 
     @property
     def call_id(self) -> str:
-        """The call_id. It is the same in every process."""
+        """The derived call_id, which is the same in every process."""
         return call_ids.for_step(self.scope, self.step, self.tool_call_id, self.ordinal)
 
 
 @dataclass(frozen=True)
 class ModelCall:
-    """One tool call of a model, fenced or not. An adapter gives it to `Fence.around`.
+    """A model's tool call, fenced or not. Adapters pass it to `Fence.around`.
 
-    - `identity`: returns the same in every try of the call. Its scope is the conversation. It is only called for a
-      fenced function, and may raise UsageError.
-    - `name`, `tool_call_id`, `arguments`: as the model gave them. Other arguments make a new call.
-    - `tool`: the fenced tool that this call is known to be. A second start of it is a repetition. Each other fenced
-      function that runs inside is a call of its own.
-    - `asks`: types of questions to a user, which a tool raises or returns before it has an effect.
-    - `undo_if_cancelled`: end a call if its request is cancelled, because the request will not be repeated.
-    - `refuse_changes`: other arguments under the same identity raise CallConflictError.
-    - `rebuild`: converts the JSON of a repeated answer to the framework's type, if the function has no annotation.
-    - `earlier`: identities that a released version gave this call.
-    - `conversation`: returns the conversation if it is not the scope. None from it means that there is none.
-    - `turn`: returns the turn in which the model has made the call, as in `History.turn`.
-    - `was_unconverted`: a released version gave the tool `arguments` as they are, and made its key from them.
-    - `exclusive_run`: the one that `turn_of` has got, if the run is exclusive.
+    - `identity`: must return the same value on every attempt. Its scope is the conversation. Called only for fenced
+      functions, and may raise UsageError.
+    - `name`, `tool_call_id`, `arguments`: as the model sent them. Different arguments make a new call.
+    - `tool`: the fenced tool being called, if known. Invoking it again is deduplicated. Any other fenced function
+      invoked inside is a separate call.
+    - `asks`: types that a tool raises or returns to request user input, before it has any effect.
+    - `undo_if_cancelled`: abort the call on cancellation, for requests that will not be retried.
+    - `refuse_changes`: raise CallConflictError if the identity is reused with different arguments.
+    - `rebuild`: converts a replayed JSON result to the framework's type, if the function has no annotation.
+    - `earlier`: returns the identities that older releases gave this call.
+    - `conversation`: returns the conversation if it differs from the scope, or None if there is none.
+    - `turn`: returns the turn in which the model made the call, as in `History.turn`.
+    - `was_unconverted`: an older release passed `arguments` to the tool unconverted, and derived the key from them.
+    - `exclusive_run`: for an exclusive run, the object that was passed to `turn_of`.
     """
 
     identity: Callable[[], CallIdentity]
@@ -87,20 +92,19 @@ class ModelCall:
 
 @dataclass(frozen=True)
 class ErrorAnswer:
-    """A framework's answer for a failed tool, if the framework does not raise an error."""
+    """Wraps the response of a framework that reports a tool's failure by returning rather than raising."""
 
     answer: Any
 
 
 def short(text: str) -> str:
-    """A short name for a site, for the entries of a conversation."""
     return sha256(text.encode()).hexdigest()[:16]
 
 
 class Step:
-    """The calls of one try of a block. `identity` gives the identity of its first call.
+    """Tracks the calls in one attempt of a block. `identity` returns the identity of the first call.
 
-    With `repeats`, an equal call is a repetition. Otherwise it is a call of its own.
+    With `deduplicate`, a second identical call gets the first one's result instead of running.
     """
 
     def __init__(self, identity: Callable[[], CallIdentity], *, repeats: bool) -> None:
@@ -109,23 +113,23 @@ class Step:
         self._slots: dict[FenceInterface, Slots] = {}
         self._transactions: dict[str, int] = {}
         self.returned: set[str] = set()
-        """The calls that have returned an answer."""
+        """Fingerprints of the calls that have returned a result."""
         self.owners: dict[str, object] = {}
-        """The object of each call of a method."""
+        """The `self` of each method call, by fingerprint."""
 
     def begin_again(self) -> None:
-        """Begin another try of the block. Its calls repeat the calls of the earlier tries."""
+        """Restart the numbering, so that the next attempt's calls match those of earlier attempts."""
         self._slots.clear()
         self._transactions.clear()
 
     def position_of_transaction(self, fence: FenceInterface, name: str) -> tuple[str, int]:
-        """The name of the step, and the number of earlier transactions in it that had this name and are other ones."""
+        """Return (step name, index among the step's transactions with this name). With `deduplicate` the index is 0."""
         earlier = self._transactions.get(name, 0)
         self._transactions[name] = earlier + (not self.repeats)
         return self.slots(fence).name, earlier
 
     def slots(self, fence: FenceInterface) -> Slots:
-        """The slots of the step in the log of a fence. Raises UsageError if the step has no identity."""
+        """Return the step's slots for this fence. Raises UsageError if the step has no identity."""
         if fence not in self._slots:
             first = self._identity()
             first_id = replace(first, ordinal=0).call_id if first.ordinal else first.call_id
@@ -148,10 +152,10 @@ class EnclosedCall(Protocol):
     not_done: NotDone | None
 
     async def take_back(self) -> NotDone | None:
-        """End the call, because the model will not get its answer. Returns the text for the model."""
+        """Roll back a call whose result will not reach the model. Return the error to show instead."""
 
     def take_back_blocking(self) -> NotDone | None:
-        """`take_back` for a thread."""
+        """Blocking version of `roll_back`."""
 
 
 @dataclass(eq=False)
@@ -163,24 +167,25 @@ class RunningModelCall:
     fatal: FenceAwayError | SupersededError | None = None
     """An error that must end the run, even if a tool or a sub-agent has caught it."""
     has_failed: bool = False
-    """The framework has ended the call with an error. Its tool may not start any more."""
+    """The framework has failed the call, so its tool must no longer start."""
     nested: set[str] = field(default_factory=set)
-    """The short names of the calls that its sub-agents have made in this try. No crash has lost these."""
+    """Site ids of its sub-agents' calls in this attempt, which cannot have been lost in a crash."""
     requests: int = 0
     """The number of fenced calls that were requested within it, at any depth."""
 
 
 class CallSite(NamedTuple):
-    """The facts that a call gets from the blocks, tools and model's calls around it.
+    """The context that a call inherits from its enclosing blocks, tools and model calls.
 
-    - `asked`: the model's calls around the site, outermost first. `is_asked`: the last of them is the site itself.
-    - `outer`: the run of the tool or transaction around it, and `outer_fence` the fence of that.
-    - `running`: the fenced tool around it. It began within `running_depth` calls of a model.
-    - `salt`: separates the calls of a new run from those of an earlier run that was undone.
-    - `transaction`: the transaction whose run is `outer`.
-    - `blocks`: the steps and transactions around the site, within its tool, outermost first.
-    - `undone_if_cancelled`: within a step with `on_cancel="undo"`, a function for each open call that gives it up.
-    - `tool_call_id`: that of the innermost `fence.step`.
+    - `model_calls`: the enclosing model tool calls, outermost first. Each sub-agent adds one.
+    - `is_model_call`: the last of them opened this site.
+    - `parent_run`, `parent_fence`: the enclosing tool call or transaction, and its fence.
+    - `running_tool`, `tool_depth`: the enclosing fenced tool, and `len(model_calls)` when it started.
+    - `salt`: gives a rerun's calls different ids from those of an earlier run that was undone.
+    - `transaction`: set if `parent_run` is a transaction.
+    - `blocks`: the enclosing steps and transactions inside the current tool, outermost first.
+    - `abort_callbacks`: one per open call, in a step with `on_cancel="undo"`.
+    - `tool_call_id`: from the innermost `fence.step`.
     """
 
     fence: FenceInterface
@@ -200,13 +205,13 @@ class CallSite(NamedTuple):
 
     @property
     def exclusive_run(self) -> ExclusiveRun | None:
-        """The run that must be current for a call to start here. A fenced tool that has started may finish its work."""
+        """The run that must still be current for a call to start. None in a fenced tool, which may always finish."""
         if not self.asked or self.running_depth:
             return None
         return self.asked[0].call.exclusive_run
 
     def note_for(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
-        """The fields by which a history finds a call that is made here. The model's calls around count the request."""
+        """Count a new request, and return the ledger metadata used to match it to a chat history."""
         for asked in self.asked:
             asked.requests += 1
         if self.asked:
@@ -219,14 +224,13 @@ class CallSite(NamedTuple):
         return {}
 
     def salted(self, identity: CallIdentity) -> CallIdentity:
-        """An identity that a program or a framework has given here."""
         if self.salt:
             return replace(identity, step=f"{identity.step} {self.salt}")
         return identity
 
     @property
     def path(self) -> list[list[str]]:
-        """For each model's call around the site: its short name, its tool_call_id and its tool's name."""
+        """One [site id, tool_call_id, tool name] per enclosing model call. The site id is a hash of its identity."""
         path = []
         for asked in self.asked:
             name = ""
@@ -241,7 +245,7 @@ CURRENT: ContextVar[CallSite | None] = ContextVar("epochfence_place", default=No
 IS_IN_UNDO: ContextVar[bool] = ContextVar("epochfence_undo", default=False)
 
 SITE_FINDERS: list[Callable[[FenceInterface], CallSite | None]] = []
-"""Each gives the site of a function that a framework calls outside of every hook, such as in a worker, or None."""
+"""Fallbacks that adapters register to find the site when a tool runs outside their hooks, as in a worker."""
 
 
 class _EnteredSite:
@@ -256,12 +260,11 @@ class _EnteredSite:
 
 
 def at(site: CallSite) -> AbstractContextManager[None]:
-    """Make a site the innermost for a block."""
     return _EnteredSite(site)
 
 
 class OpenBlock:
-    """A step or a transaction, which is the innermost site from now until `close`. `around` is the site outside."""
+    """Makes a step or transaction the current site from construction until `close`."""
 
     def __init__(self, site: CallSite, around: CallSite | None, block: Block) -> None:
         self.block = block
@@ -272,9 +275,9 @@ class OpenBlock:
             _IN_GENERATORS.append(self)
 
     def close(self) -> None:
-        """End the block, in any context."""
+        """Close the block, possibly from a different context than the one that opened it."""
         innermost = CURRENT.get()
-        # A generator may end its block while its reader is within a block of its own.
+        # A generator may close its block while its consumer is in another block, whose site must not be reset.
         is_in_its_context = self.block.generator is None or (innermost is not None and self in innermost.blocks)
         if is_in_its_context:
             try:
@@ -284,15 +287,15 @@ class OpenBlock:
         if self.block.generator is not None:
             _IN_GENERATORS.remove(self)
         self.block.end(is_in_its_context=is_in_its_context)
-        self.site = None  # it refers to this object, and a cycle is costly to free
+        # Break the reference cycle.
+        self.site = None
 
 
 _IN_GENERATORS: list[OpenBlock] = []
-"""The open blocks of generators, oldest first."""
 
 
 def current() -> CallSite | None:
-    """The innermost site of the running code."""
+    """Return the innermost site, skipping blocks that the context still holds but the running code has left."""
     site = CURRENT.get()
     if _IN_GENERATORS:
         site = _of_running_generator(site)
@@ -303,7 +306,7 @@ def current() -> CallSite | None:
 
 
 def _of_running_generator(site: CallSite | None) -> CallSite | None:
-    """A generator may be resumed in another context, as a streaming response is. It is still within its block."""
+    """Find a generator's block via the call stack, since a streaming response may resume it in another context."""
     newest_first = _IN_GENERATORS[::-1]
     for frame in stack_from(sys._getframe()):
         for opened in newest_first:
@@ -315,7 +318,7 @@ def _of_running_generator(site: CallSite | None) -> CallSite | None:
 
 
 def around_new_block() -> CallSite | None:
-    """The site around a block that begins now. A task may outlive the committed transaction that has started it."""
+    """Return the parent site for a new block, skipping a committed transaction that this task has outlived."""
     site = current()
     for opened in () if site is None else site.blocks:
         if opened.block.has_ended_well:
@@ -324,9 +327,9 @@ def around_new_block() -> CallSite | None:
 
 
 def carry(function: Function) -> Function:
-    """Bind a function to the present step, transaction or fenced tool, so that another thread can run it there.
+    """Bind a function to the current step, transaction or fenced tool, so that another thread can run it there.
 
-    A thread does not inherit the context of the code that starts it. Without this, its calls are outside.
+    A thread does not inherit the context of the code that starts it. Without this, its calls escape that scope.
 
     Example:
 
@@ -363,7 +366,7 @@ def carry(function: Function) -> Function:
 
 
 def found_for(fence: FenceInterface) -> AbstractContextManager[None]:
-    """Outside of any site, a block in the one that SITE_FINDERS know."""
+    """If there is no current site, enter the first one that SITE_FINDERS supply."""
     found = None
     if not current():
         found = next(filter(None, (find(fence) for find in SITE_FINDERS)), None)
@@ -385,7 +388,7 @@ def _within(
 def in_step(
     fence: FenceInterface, identity: CallIdentity, *, repeats: bool, undo_if_cancelled: bool = False
 ) -> Iterator[None]:
-    """The block of `fence.step`."""
+    """Implement `fence.step`."""
     around = around_new_block()
     first = identity if around is None else around.salted(identity)
     site = _within(
@@ -402,7 +405,8 @@ def in_step(
     try:
         yield
     except (CancelledError, KeyboardInterrupt):
-        for give_up in list(open_calls):  # those in other tasks and threads, which the cancellation has not reached
+        # The cancellation does not reach calls in other tasks and threads, so abort them here.
+        for give_up in list(open_calls):
             give_up()
         raise
     finally:
@@ -410,7 +414,7 @@ def in_step(
 
 
 def of_model_call(fence: FenceInterface, call: ModelCall) -> CallSite:
-    """The site within a model's tool call. A sub-agent belongs to the conversation of the outermost."""
+    """Create the site for a model's tool call. Sub-agents inherit the outermost call's conversation."""
     around = around_new_block()
     outside = () if around is None else around.asked
 
@@ -436,7 +440,7 @@ def of_model_call(fence: FenceInterface, call: ModelCall) -> CallSite:
 def of_tool(
     fence: FenceInterface, call: RunningCall, name: str, around: CallSite | None, *, is_new_run: bool
 ) -> CallSite:
-    """The site within a fenced tool. `is_new_run`: an earlier run had the same inner calls."""
+    """Create the site for a fenced tool's body. `is_rerun`: an earlier run made the same nested calls."""
     conversation = None
     if around is not None:
         conversation = around.conversation()
@@ -445,7 +449,6 @@ def of_tool(
 
 
 def of_transaction(fence: FenceInterface, transaction: Transaction, around: CallSite | None) -> CallSite:
-    """The site within a transaction that has begun."""
     run = transaction.outer
     assert run is not None
     conversation = (None if around is None else around.conversation()) or transaction.name
@@ -464,21 +467,21 @@ def _of_outer_call(
 
 
 def note_fatal(error: FenceAwayError | SupersededError) -> None:
-    """Let each model's call around the running code end with this error, because a sub-agent may hide it."""
+    """Make every enclosing model call fail with this error, even if a sub-agent swallows it."""
     site = current()
     for asked in () if site is None else site.asked:
         asked.fatal = asked.fatal or error
 
 
 def tools_around(fence: FenceInterface) -> list[str]:
-    """The call_ids of the fence's tools within which this is called."""
+    """Return the call_ids of this fence's enclosing tool calls, excluding transactions."""
     site = current()
     chain = [] if site is None or site.outer is None or site.outer_fence is not fence else site.outer.chain
     return [run.call_id for run in chain if kind_of(run.call_id) != TRANSACTION]
 
 
 def current_conversation() -> str | None:
-    """The conversation of the step, the model's tool call or the transaction in which this is called."""
+    """Return the conversation of the enclosing step, model tool call or transaction, or None."""
     site = current()
     if site is None:
         return None
@@ -486,7 +489,7 @@ def current_conversation() -> str | None:
 
 
 def current_model_call() -> ModelCall | None:
-    """The model's tool call within which this is called, or None."""
+    """Return the innermost enclosing model tool call, or None."""
     site = current()
     if site is not None and site.asked:
         return site.asked[-1].call
@@ -494,9 +497,9 @@ def current_model_call() -> ModelCall | None:
 
 
 def this_call() -> RunningCall:
-    """The present call, for the function of a fenced tool. Send its `idempotency_key` and `token` with each request.
+    """Return the running call from inside a fenced tool. Send its `idempotency_key` and `token` with each request.
 
-    `this_call().heartbeat()` starts the timeout anew, if the tool has a `max_timeout`.
+    `this_call().heartbeat()` restarts the timeout, if the tool has a `max_timeout`.
     """
     site = current()
     if site is None or site.running is None:

@@ -1,6 +1,7 @@
-"""Notices when a host's threads or its way to end a process would lose an undo, and prevents that or warns of it.
+"""Guard against hosting setups in which an undo would be missed or delayed.
 
-No host is imported here. A host that the program has not imported cannot be running it.
+There are two risks: a call escapes its transaction through a thread or a generator, or a server (Celery, Uvicorn) exits
+without running `atexit`, so the fence is never closed. Servers are detected without importing them.
 """
 
 import signal
@@ -17,7 +18,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.call_log import TRANSACTION, kind_of
 
 _THREADS_OF_PYTHON = ("ThreadPoolExecutor", "asyncio_", "Thread-")
-"""The default names of threads that inherit no context: of a pool, of `run_in_executor`, and of `threading.Thread`."""
+"""Names of threads that inherit no context: those of pools, `run_in_executor` and `threading.Thread`."""
 _CARRY = (
     "give a thread its function as epochfence.agents.carry(function), or open a fence.step around a call of its own"
 )
@@ -27,9 +28,9 @@ STATE_THE_SCOPE = (
 
 
 class UndeclaredScope:
-    """An open transaction in a generator that may be a stream or a dependency. It is treated as a stream.
+    """A transaction opened in a generator without `covers_reader`. The consumer's calls count as outside it.
 
-    Make it in the context that opens the transaction, which is also the reader's.
+    Create it in the context that opens the transaction, which the consumer shares.
     """
 
     def __init__(self, call_id: str) -> None:
@@ -44,7 +45,7 @@ _UNDECLARED: ContextVar[tuple[UndeclaredScope, ...]] = ContextVar("epochfence_un
 
 
 def warn_of_unknown_site(core: CoreHandle, tool: FencedTool, site: CallSite | None) -> None:
-    """Warn once if a call may belong to another transaction or tool than the fence takes it for."""
+    """Warn once if a call may be attributed to the wrong transaction or parent tool."""
     _warn_of_undeclared_scopes(tool, site)
     if site is not None:
         block = site.blocks[-1].block if site.blocks else None
@@ -82,6 +83,7 @@ def _warn_of_undeclared_scopes(tool: FencedTool, site: CallSite | None) -> None:
 
 
 def _may_work_for_a_tool(core: CoreHandle, tool: FencedTool) -> bool:
+    """Guess whether another running tool started this thread without passing on its context."""
     if not threading.current_thread().name.startswith(_THREADS_OF_PYTHON):
         return False
     runs = [run for run in list(core.calls.unfinished.runs.values()) if kind_of(run.call_id) != TRANSACTION]
@@ -90,7 +92,7 @@ def _may_work_for_a_tool(core: CoreHandle, tool: FencedTool) -> bool:
 
 @contextmanager
 def closed_with_its_worker(close: Callable[[], None]) -> Iterator[None]:
-    """Call `close` if Celery ends this process of its pool first. Such a process runs no `atexit` handlers."""
+    """Call `close` if Celery shuts down this pool process, which skips `atexit` handlers."""
     if "celery.signals" not in sys.modules:
         yield
         return
@@ -107,7 +109,7 @@ def closed_with_its_worker(close: Callable[[], None]) -> Iterator[None]:
 
 
 def warn_if_never_closed(tool: FencedTool) -> None:
-    """For a fence that relies on `atexit`. Uvicorn ends its process by the signal that has stopped it, without that."""
+    """Warn if `atexit` cannot close the fence, because Uvicorn exits by re-raising the signal that stopped it."""
     if getattr(signal.getsignal(signal.SIGTERM), "__module__", "") == "uvicorn.server":
         tool.warn_once(
             "Uvicorn ends this process without closing a fence of Fence.start, so its last undos would have to wait",

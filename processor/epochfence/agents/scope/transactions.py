@@ -1,4 +1,9 @@
-"""`fence.transaction`: a block whose calls are undone together."""
+"""The context manager behind `fence.transaction`: a block whose calls are undone together if it fails.
+
+The transaction itself runs on the fence's event loop (`calls.transactions`). This wrapper makes it the current call
+site, and adds notes to the block's exception that say what was undone. If an earlier run already committed the
+transaction, the block is a replay, and exiting it undoes nothing.
+"""
 
 import sys
 from collections import Counter
@@ -25,9 +30,9 @@ _MOST_NAMED = 10
 
 
 class TransactionBlock:
-    """Use it with `with` or `async with`, once. It may end in another thread or task than it began in.
+    """A single-use context manager, sync or async. It may exit in a different thread or task than it entered.
 
-    `call_id` is the transaction's id, after its start.
+    `call_id` is the transaction's id, set on entry.
     """
 
     def __init__(
@@ -45,8 +50,6 @@ class TransactionBlock:
         self._is_used = False
         self._calls_outside: Counter[str] = Counter()
         self.call_id = ""
-
-    # ---- the beginning ----------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> "TransactionBlock":
         frame = self._frame_of_block(sys._getframe(1))
@@ -95,8 +98,6 @@ class TransactionBlock:
         self._core.calls_outside[self] = self._calls_outside
         return self
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
-
     async def __aexit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
         self._leave(error)
         if self._transaction.is_repeated:
@@ -116,7 +117,8 @@ class TransactionBlock:
         if self._transaction.is_repeated:
             return
         if error is not None and running_loop() is self._core.home.loop:
-            self._transaction.abort(error)  # the collector closes an abandoned generator in any thread
+            # The garbage collector can close an abandoned generator on the fence's own loop, which must not block.
+            self._transaction.abort(error)
             return
         try:
             ended, left = self._core.wait_for(partial(self._transaction.end, error), self._label)
@@ -136,7 +138,8 @@ class TransactionBlock:
         self._warn_if_context_was_dropped(self._opened.block)
         if error is None:
             self._warn_if_error_was_not_raised()
-        self._transaction.future_of_block = None  # a task's error refers to this object, and a cycle is costly to free
+        # Break the reference cycle through the task's exception.
+        self._transaction.future_of_block = None
         del self._core.calls_outside[self]
         if not self._transaction.is_repeated:
             return
@@ -154,7 +157,7 @@ class TransactionBlock:
         )
 
     def _warn_if_error_was_not_raised(self) -> None:
-        """An injector may resume its generator normally while it handles the request's exception, as Dishka does."""
+        """Detect injectors, such as Dishka, that resume a generator normally although the request raised."""
         handled = sys.exception()
         if handled is not None and id(handled) != self._error_at_start:
             log.warning(

@@ -1,12 +1,14 @@
-"""The answer of a tool in the log. A success is never undone because its answer is hard to store.
+"""Serialize a tool's return value into the payload of its result event.
 
-| the answer | its payload |
+A successful call is never undone just because its result cannot be serialized:
+
+| return value | payload fields |
 |---|---|
-| has a JSON form | `returned`, with `shape` and `kind` if they are needed to rebuild it |
-| has objects with a method such as `to_dict` | `returned` has what those methods give, and `converted` is set |
-| has neither, or is too large | `not_stored` says why |
+| serializable as JSON | `returned`, plus the type metadata `shape` and `kind` if needed to restore it |
+| has a method such as `to_dict` | `returned` holds that method's output, and `converted` is set |
+| neither, or too large | `not_stored` gives the reason |
 
-`awaited` is set if a plain function has returned an awaitable, and the answer is its result.
+`awaited` is set if a sync function returned an awaitable, and the payload holds the awaited value.
 """
 
 import inspect
@@ -23,18 +25,17 @@ AWAITED = "awaited"
 CONVERTED = "converted"
 NOT_STORED = "not_stored"
 TOO_LARGE = as_bytes({NOT_STORED: "it is larger than max_body_bytes"})
-"""The payload in place of one that the log would not take."""
 
 _OF_RECORDS = ("to_dict", "as_dict", "_asdict", "model_dump")
 _OF_RESPONSES = ("json",)
 
 
 class AnswerNotStoredError(PortableError):
-    """The call has succeeded before, and its effect stands. Its answer is not in the log, so it cannot be repeated."""
+    """The call already succeeded and is still in effect, but its result was not logged and cannot be replayed."""
 
 
 def stored_answer(form: Form, returned: Any) -> tuple[dict[str, Any], bytes]:
-    """The payload for any answer of a tool, and its bytes. `form` is that of the tool's `return`."""
+    """Return (payload, encoded payload) for any return value."""
     would_be_used_up = form.is_annotated and isinstance(returned, Iterator)
     if not would_be_used_up:
         with suppress(Exception):  # the user's serializers run here
@@ -43,23 +44,25 @@ def stored_answer(form: Form, returned: Any) -> tuple[dict[str, Any], bytes]:
 
 
 def marked_as_awaited(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
-    """The payload with the mark `awaited`, and its bytes."""
     return _with_bytes(payload | {AWAITED: True})
 
 
 def stored_finding(form: Form, found: Any) -> tuple[dict[str, Any], bytes]:
-    """The same for the value of a lookup. Raises NoBodyError, because a query or a response may hold nothing."""
+    """Serialize what a lookup (the user's check for a call's effect) found. Raises NoBodyError if that fails.
+
+    There is no fallback, because an opaque query or response object may be empty and is no proof of an effect.
+    """
     return _stored(form, found, _OF_RECORDS)
 
 
 def is_convertible(annotation: Any) -> bool:
-    """Whether a return annotation names a class whose objects are stored by one of their methods."""
+    """Return whether an annotation names a class with a conversion method such as `to_dict`."""
     kinds = (annotation, *get_args(annotation))
     return any(hasattr(kind, method) for kind in kinds for method in (*_OF_RECORDS, *_OF_RESPONSES))
 
 
 def may_mean_absent(found: object) -> bool:
-    """Whether a lookup's value is empty or unread. The effect is then unknown."""
+    """Return whether a lookup's result is empty or an unconsumed iterator, which leaves the effect unknown."""
     if isinstance(found, Iterator | AsyncIterator):
         return True
     if isinstance(found, Sized):
@@ -85,7 +88,7 @@ def _with_bytes(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
 
 
 def _converted(value: Any, methods: tuple[str, ...]) -> Any:
-    """The value with each object replaced by the result of the first of these methods that its class has."""
+    """Recursively replace each object with the output of the first of `methods` that it has."""
     if isinstance(value, Mapping):
         return {key: _converted(item, methods) for key, item in value.items()}
     if isinstance(value, list | tuple):

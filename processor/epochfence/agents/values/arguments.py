@@ -1,4 +1,9 @@
-"""The arguments of one call: the values that its options see, and their form in the log."""
+"""Serialize and fingerprint the arguments of one fenced call.
+
+Ordinary arguments are logged as JSON (their *form*), with type metadata (their *shape*). *Hidden* arguments, meaning
+Pydantic secrets and those listed in `unlogged=`, are logged only as a digest. Framework context objects are skipped.
+The fingerprint lets a retry be matched to the logged call.
+"""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -26,7 +31,7 @@ _SORTED = json.JSONEncoder(sort_keys=True)
 
 
 class Values(KeywordValues):
-    """The arguments for `key`, `resource`, `before` and `labels`. For a method, `args["self"]` is its object."""
+    """The dict passed to the `key`, `resource`, `before` and `labels` callbacks. Methods also get `args["self"]`."""
 
     def __init__(self, values: Mapping[str, Any], owner: Any) -> None:
         super().__init__(values)
@@ -34,7 +39,7 @@ class Values(KeywordValues):
 
 
 def json_of(value: Any) -> Any:
-    """A value as the log would have it, or NOT_SAID if it has no such form."""
+    """Return the value's JSON form, or UNSET if it is not serializable."""
     try:
         if type(value) in _PLAIN:
             return value
@@ -44,7 +49,7 @@ def json_of(value: Any) -> Any:
 
 
 def comparable(tool: FencedTool, stored: StoredArguments) -> str:
-    """One text for equal arguments in the log, whether their defaults were given or not."""
+    """Return a canonical string for the arguments, the same whether defaults were passed or omitted."""
     defaults = tool.defaults
     kept = {
         name: form for name, form in stored.given.items() if name not in defaults or json_of(defaults[name]) != form
@@ -60,7 +65,7 @@ def comparable(tool: FencedTool, stored: StoredArguments) -> str:
 
 
 def _whole_or_float(text: str) -> float:
-    """20.0 is 20."""
+    """Parse 20.0 as 20, so that both have the same fingerprint."""
     number = float(text)
     if number.is_integer():
         return int(number)
@@ -68,7 +73,10 @@ def _whole_or_float(text: str) -> float:
 
 
 def target_of(tool: FencedTool, arguments: bytes) -> bytes:
-    """One text for the calls in which the tool got equal values. The undo of one may remove the effect of another."""
+    """Fingerprint the values that the tool received, including defaults that have changed since.
+
+    If two calls share this fingerprint, undoing one may remove the other's effect.
+    """
     stored = StoredArguments.of(arguments)
     for name, default in stored.defaults.items():
         if default is not None and default != tool.parameters.stored_defaults.get(name, default):
@@ -77,7 +85,7 @@ def target_of(tool: FencedTool, arguments: bytes) -> bytes:
 
 
 def _texts_in(value: Any) -> Iterator[str]:
-    """The texts and numbers within a value."""
+    """Yield every string, bytes value and number nested in a value, as a string."""
     parts = value if isinstance(value, Mapping) else parts_of(value)
     if parts is not None:
         value = list(parts.values())
@@ -91,11 +99,11 @@ def _texts_in(value: Any) -> Iterator[str]:
 
 
 class Given:
-    """The arguments that a caller has given. Raises NoBodyError for an argument that is logged and has no JSON.
+    """The arguments of one call. Raises NoBodyError if a logged argument is not serializable.
 
-    - `name`: the tool's name in the log. It is also the salt for the digest of secrets.
-    - `owner`: the object of a method. `is_only_owner`: the call needs no mark of it to be told from others.
-    - `asked`: the model's own arguments, for a call that is the model's call.
+    - `name_in_log`: the tool's name, which also salts the digests of secrets.
+    - `instance`: the `self` of a method. Unless `is_only_instance`, it is part of the call's identity.
+    - `model_arguments`: the raw arguments before the framework converted them, if a model requested this call.
     """
 
     def __init__(
@@ -121,10 +129,9 @@ class Given:
         self._store_digests()
         self.body = as_bytes(canonical_json(self.stored.to_json()))
         self.what = comparable(tool, self.stored)
-        """Equal for equal calls of the tool."""
 
     def under_name(self, name: str) -> "Given":
-        """A copy of these arguments, as the tool stored them under an earlier name."""
+        """Return a copy serialized under a former tool name, which changes the salt."""
         return Given(
             self.tool, self.arguments, name, owner=self.owner, is_only_owner=self._is_only_owner, asked=self.asked
         )
@@ -147,6 +154,7 @@ class Given:
         for name, default in parameters.stored_defaults.items():
             if name not in self.arguments:
                 stored.defaults[name] = default
+        # Pydantic serializes nested secrets as asterisks. Include their real values in the digest.
         for name, form in stored.given.items():
             if type(self.arguments[name]) not in _PLAIN and _MASK in str(form):
                 secrets = list(secrets_in(self.arguments[name]))
@@ -154,14 +162,15 @@ class Given:
                     self._hidden[name] = secrets
 
     def _set_aside(self, name: str, value: Any) -> bool:
-        """Keep a context, a secret or an unlogged value out of the log. Returns False for any other value."""
+        """Return whether the value must stay out of the log. Hidden values are saved for the digest."""
         is_plain = type(value) in _PLAIN
         if name in self.tool.contexts or (not is_plain and is_context(value)):
             return True
         if name not in self.tool.unlogged and (is_plain or not is_secret(value)):
             return False
         form = json_of(value.get_secret_value() if is_secret(value) else value)
-        if form is not NOT_SAID:  # an object, such as a connection, does not make another call
+        # Unserializable objects, such as connections, are not part of the call's identity.
+        if form is not NOT_SAID:
             self._hidden[name] = [form, *map(json_of, secrets_in(value))]
         return True
 
@@ -171,7 +180,7 @@ class Given:
             form, shape, kind = parameters.forms.get(name, parameters.untyped).stored(value)
         except NoBodyError:
             if self.asked is not None and name not in self.asked and name in parameters.defaults:
-                return  # the framework has filled it
+                return  # injected by the framework
             raise NoBodyError(value, f"leave it out of the log with @fenced(unlogged={name!r})") from None
         self.stored.given[name] = form
         if shape is not None:
@@ -182,7 +191,7 @@ class Given:
     def _store_digests(self) -> None:
         stored = self.stored
         asked = self.asked
-        # A value that the program adds to a model's call, such as a token, may be new in each try.
+        # Ignore values that the application injects into a model's call: a token may change with each attempt.
         hidden = {name: form for name, form in self._hidden.items() if asked is None or name in asked}
         sent = self.sent_forms
         if sent is not None:
@@ -203,7 +212,7 @@ class Given:
 
     @property
     def sent_forms(self) -> dict[str, Any] | None:
-        """The model's arguments without the hidden ones. None for a call of the program."""
+        """The model's raw arguments, except hidden ones. None if application code made the call."""
         if self.asked is None:
             return None
         forms = {name: json_of(value) for name, value in self.asked.items() if name not in self._hidden}
@@ -211,7 +220,7 @@ class Given:
 
     @property
     def sent_digest(self) -> str:
-        """A digest of `sent_forms`. No change of the tool changes it."""
+        """A digest of `model_json`, which is unaffected by changes to the tool."""
         return self._digest_of(_SORTED.encode(self.sent_forms))[:16]
 
     @property
@@ -223,9 +232,9 @@ class Given:
         return [*(values.get(name) for name in {*self.tool.unlogged, *self._hidden}), *secrets_in(dict(self.values))]
 
     def masked(self, text: str) -> str:
-        """A text for a model, without the unlogged values that it contains as they are. This is not for the log."""
+        """Mask verbatim occurrences of hidden values in a message for the model. Not sufficient for the log."""
         values = {**self.values, **self.values.nested}
-        # A framework's context reaches its whole run, so only the program's own parts of it are searched.
+        # A framework context references the entire run, so search only its user-supplied attributes.
         searched = [
             [getattr(value, name, None) for name in _OF_THE_PROGRAM] if is_context(value) else value
             for value in self.values.values()
@@ -237,7 +246,7 @@ class Given:
         return text
 
     def changed_in_place(self) -> dict[str, Any]:
-        """The logged values of the arguments that have changed since the call began. Raises ValueChangedError."""
+        """Return the original values of arguments mutated since the call started. Raises ValueChangedError."""
         parameters = self.tool.parameters
         logged = {}
         for name, form in self.stored.given.items():
@@ -253,19 +262,19 @@ class Given:
 
     @property
     def hidden_names(self) -> list[str]:
-        """The parameters whose values the log has only as a digest, without those at their defaults."""
+        """The hidden parameters that have a non-default value."""
         names = [name for name in self._hidden if self.asked is None or name in self.asked]
         return sorted(name for name in names if self.values.get(name) != self.tool.defaults.get(name, NOT_SAID))
 
     @property
     def hidden_texts(self) -> tuple[str, ...]:
-        """Texts of values that must not reach the log, also not within a key."""
+        """Strings that must not reach the log, even as part of a key."""
         texts = (str(form) for forms in self._hidden.values() for form in forms if isinstance(form, str | int))
         return tuple(text for text in texts if len(text) >= _SHORTEST_SECRET)
 
     @property
     def digest(self) -> str:
-        """A short text that is the same in each try of the call."""
+        """A digest of the arguments that is stable across attempts."""
         digests = self.stored.digests
         text = f"{digests[ASKED]} {digests.get(UNLOGGED)}" if ASKED in digests else self.what
         return sha256(text.encode()).hexdigest()[:32]

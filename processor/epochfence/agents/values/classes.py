@@ -1,4 +1,4 @@
-"""The models and dataclasses in a tool's values: their fields, their defaults, and their names in the log."""
+"""Introspect Pydantic models, dataclasses and similar records, and resolve the class names stored in the log."""
 
 import sys
 from collections.abc import Iterator, Mapping
@@ -10,16 +10,19 @@ from epochfence.system.annotations import written_annotations
 
 NO_DEFAULT: Any = MISSING
 MADE_ANEW: Any = object()
-"""The default of a field whose factory may give another value each time."""
+"""Sentinel for a default factory that may return a different value each time."""
 
 _EMPTY = (list, dict, set, tuple, frozenset, str)
 _NAMES_OF_A_SCRIPT = ("__main__", "__mp_main__")
-"""A process that `multiprocessing` has spawned knows the script by the second name."""
+"""`multiprocessing` imports the main script as `__mp_main__` in spawned processes."""
 _NAMED: "WeakValueDictionary[str, type]" = WeakValueDictionary()
 
 
 class ClassField(NamedTuple):
-    """A field of a class. `default` may be NO_DEFAULT or MADE_ANEW."""
+    """A field declaration. `default` may be NO_DEFAULT or DYNAMIC_DEFAULT.
+
+    Its repr is hashed into logged signature digests, so do not rename the class or its fields.
+    """
 
     annotation: Any
     default: Any
@@ -35,7 +38,7 @@ def _is_model(kind: type) -> bool:
 
 
 def parts_of(value: Any) -> dict[str, Any] | None:
-    """The values of the fields of a Pydantic model or a dataclass. None for another value."""
+    """Return the fields of a Pydantic model or dataclass instance, or None for any other value."""
     if _is_model(type(value)):
         return dict(value)
     if is_dataclass(value) and not isinstance(value, type):
@@ -44,14 +47,14 @@ def parts_of(value: Any) -> dict[str, Any] | None:
 
 
 def names_in_tuple(value: Any) -> tuple[str, ...]:
-    """The names of the fields of a NamedTuple. Another value has none."""
+    """Return a NamedTuple's field names, or () for any other value."""
     if isinstance(value, tuple):
         return getattr(value, "_fields", ())
     return ()
 
 
 def fields_of(kind: type) -> dict[str, ClassField]:
-    """The fields of a Pydantic model, a dataclass, a TypedDict or a NamedTuple. Other classes have none."""
+    """Return the fields of a Pydantic model, dataclass, TypedDict or NamedTuple, or {} for any other class."""
     if _is_model(kind):
         declared = cast(Any, kind).model_fields
         return {name: ClassField(field.annotation, _default_of_model(field)) for name, field in declared.items()}
@@ -92,7 +95,6 @@ def _made_by(factory: Any) -> Any:
 
 
 def has_its_default(value: Any, name: str) -> bool:
-    """Whether a field of an object has the value that it gets when the caller leaves it out."""
     field = fields_of(type(value)).get(name)
     if field is None or field.default is NO_DEFAULT:
         return False
@@ -102,7 +104,7 @@ def has_its_default(value: Any, name: str) -> bool:
 
 
 def classes_in(annotation: Any) -> Iterator[type]:
-    """The classes that an annotation names, also through the fields of these classes. Each comes once."""
+    """Yield each class in an annotation once, following type arguments and field annotations."""
     seen: set[type] = set()
     waiting = [annotation]
     while waiting:
@@ -115,19 +117,19 @@ def classes_in(annotation: Any) -> Iterator[type]:
 
 
 def name_in_log(kind: type) -> str:
-    """`module:class`. This process remembers the class, because a class within a function has no other way to it."""
+    """Return the `module:qualname` to log, and cache the class, since a local class cannot be found by name."""
     name = f"{kind.__module__}:{kind.__qualname__}"
     _NAMED[name] = kind
     return name
 
 
 def short_name(name: str) -> str:
-    """The part of a name in the log that stays when the class moves."""
+    """Return the bare class name from `module:qualname`."""
     return name.partition(":")[2].rpartition(".")[2]
 
 
 def find_class(name: str, near: Mapping[str, Any]) -> type | None:
-    """The class with a name from the log. Nothing is imported for it. A class that has moved is looked up in `near`."""
+    """Resolve a logged class name without importing anything. A class that has moved is looked up in `namespace`."""
     module, _, path = name.partition(":")
     modules: tuple[str, ...] = (module,)
     if module in _NAMES_OF_A_SCRIPT:

@@ -1,4 +1,7 @@
-"""Recognises the parameters that a framework fills itself. They never reach the log. No framework is imported here."""
+"""Recognize parameters that an agent framework injects, such as `RunContext`. They are never logged.
+
+Classes are matched by name, so that no framework has to be imported.
+"""
 
 from collections.abc import Iterable
 from typing import Any, get_args, get_origin
@@ -13,7 +16,6 @@ _CONTEXTS = {
     "pydantic_ai": {"RunContext"},
     "uncalled_for": {"Dependency"},
 }
-"""Top package -> names of its classes."""
 
 
 def _is_of_a_framework(kinds: Iterable[type]) -> bool:
@@ -21,12 +23,12 @@ def _is_of_a_framework(kinds: Iterable[type]) -> bool:
 
 
 def is_context(value: object) -> bool:
-    """Whether a value, or the default of a parameter, is a framework's."""
+    """Return whether an argument or parameter default is a framework's context object."""
     return _is_of_a_framework(type(value).__mro__)
 
 
 def declares_context(annotation: Any) -> bool:
-    """Whether an annotation names a framework's context, also within `Annotated` or a union."""
+    """Return whether an annotation names a context class, including inside `Annotated` or a union."""
     kind = get_origin(annotation) or annotation
     if _is_of_a_framework(kind.__mro__ if isinstance(kind, type) else type(kind).__mro__):
         return True

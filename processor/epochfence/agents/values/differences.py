@@ -1,8 +1,10 @@
-"""How a value in the log differs from a value of today's code.
+"""Classify the differences between a logged JSON value and the current one.
 
-Two questions rest on this: whether a repeated step makes the same call, and whether an undo would get the value that
-the tool got. Both compare JSON forms, and look at today's Python value to tell a field from a key and a default from a
-choice.
+Callers use this to tell a real change of value (seat 12, seat 14) from the effect of a deploy (a new field with a
+default). That decides whether a retry is the same call, and whether an undo would get the tool's original arguments.
+
+Throughout, `stored` and `current` are JSON, and `value` is the Python object behind `current`. It is needed to tell
+class fields from dict keys, and defaults from explicit values.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,11 +16,11 @@ from epochfence.agents.values.classes import has_its_default, names_in_tuple, pa
 
 _JSON_LEAVES = (str, int, float, bool, type(None))
 _NO_VALUE: Any = object()
-"""Stands for today's value where a serializer has given the JSON another structure."""
+"""Replaces `value` where a custom serializer's JSON does not mirror the Python structure."""
 
 
 class Difference(Enum):
-    """One difference. Its value ends the sentence "today's code …"."""
+    """A kind of difference. Each value is a fragment of an error message about the current code."""
 
     OTHER_VALUE = "gives it another value"
     OTHER_FORM = "gives it another type"
@@ -31,10 +33,10 @@ class Difference(Enum):
 
 
 def differences(stored: Any, form: Any, value: Any, *, is_code_same: bool = False) -> Iterator[Difference]:
-    """Compare a stored JSON form with the `form` of today's `value`.
+    """Yield the differences between two JSON values, recursively.
 
-    With `is_code_same`, only a class can have changed. So a difference outside of a class is another value. A new key
-    in a dict is not, because the caller may have made the dict from a class.
+    `is_code_same` means that the tool's signature is unchanged, so any difference outside a class is a change of value.
+    A new dict key is the exception, because the caller may have built the dict from a class that changed.
     """
     if isinstance(stored, dict) and isinstance(form, dict):
         if parts_of(value) is None:
@@ -55,7 +57,7 @@ def differences(stored: Any, form: Any, value: Any, *, is_code_same: bool = Fals
 
 
 def _is_equal_decimal(stored: Any, value: Any) -> bool:
-    """Whether a stored text is today's Decimal with another number of digits, as "1.5" is for 1.50."""
+    """Return whether a stored string equals a Decimal numerically, like "1.5" and 1.50."""
     if not isinstance(stored, str) or not isinstance(value, Decimal):
         return False
     try:
@@ -65,7 +67,7 @@ def _is_equal_decimal(stored: Any, value: Any) -> bool:
 
 
 def _are_of_one_type(stored: Any, form: Any, value: Any) -> bool:
-    """Whether two different forms cannot be one value in two types, as "0042" and 42 can."""
+    """Return False if the two could be one value in different types, like "0042" and 42."""
     if stored is None or form is None:
         return True
     if type(value) not in _JSON_LEAVES:
@@ -113,7 +115,8 @@ def _of_fields(stored: dict[str, Any], form: dict[str, Any], value: Any) -> Iter
             continue
         part = parts.get(name, _NO_VALUE)
         if isinstance(stored[name], int | float) and (part == stored[name]) is True:
-            continue  # a dataclass keeps the 5 that it is given for a float or a Decimal
+            # Dataclasses do not coerce, so a float or Decimal field may have been logged as an int.
+            continue
         found = set(differences(stored[name], form[name], part))
         if Difference.OTHER_VALUE in found and has_its_default(value, name):
             found = {Difference.OTHER_DEFAULT}

@@ -1,4 +1,8 @@
-"""Removes credentials from the parts of an error before the log stores them. The parts keep their structure."""
+"""Mask credentials in an exception's arguments and attributes before they are logged, preserving their structure.
+
+Secrets are recognized by pattern, by field name, and by comparison with *clients*: unlogged arguments such as an SDK
+client, whose API key an error message might echo.
+"""
 
 import json
 import re
@@ -22,16 +26,16 @@ _CODE = re.compile(r"[A-Za-z_.]{0,48}|\d[\dA-Z]{1,4}")
 _WORD = re.compile(r"\W{0,4}(?:[A-Z]?[a-z_.'-]{0,48}|[A-Z_]{1,48}|\d\d?)\W{0,4}")
 _SHORTEST_SECRET = 4
 _FRAGMENT = 8
-"""A secret may be cut, so this many of its characters in a row count as the secret."""
+"""Errors may truncate a secret, so any substring of this length is masked."""
 _MOST_PARTS = 2_000
 _LONGEST_TEXT = 4_000
 
 KeptText = Literal["all", "words", "codes"]
-"""How much of a text stays: all of it, its plain words, or only a text that is a code as a whole."""
+"""What stays unmasked: all text, only ordinary words, or only strings that consist of an error code."""
 
 
 def is_client(unlogged: Any) -> bool:
-    """Whether an unlogged argument is no data: an object without a JSON form, or None in its place."""
+    """Return whether an unlogged argument is a client (an unserializable object, or None) rather than data."""
     if isinstance(unlogged, Collection | Iterator | Number):
         return False
     try:
@@ -42,22 +46,22 @@ def is_client(unlogged: Any) -> bool:
 
 
 def attributes_of(holder: object) -> dict[str, Any]:
-    """The attributes of an object itself, also those in slots."""
+    """Return the instance attributes, including slots."""
     state = object.__getstate__(holder)
     in_slots = state[1] if isinstance(state, tuple) else {}
     return {**getattr(holder, "__dict__", {}), **in_slots}
 
 
 def fragments_in(clients: Iterable[Any]) -> frozenset[str]:
-    """The pieces of text by which an error would show what these objects hold."""
+    """Return the substrings to mask for every possible secret in these clients."""
     texts = {text[:_LONGEST_TEXT] for client in clients for text in _held_by(client) if len(text) >= _SHORTEST_SECRET}
     return frozenset(text[at : at + _FRAGMENT] for text in texts for at in range(max(len(text) - _FRAGMENT, 0) + 1))
 
 
 def _held_by(client: object) -> Iterator[str]:
-    """The texts in a client's own attributes, and those further inside that have the name of a secret.
+    """Yield the strings in a client's direct attributes, and nested strings that have a secret-like name.
 
-    An object without a public method is a record, so all of its texts count.
+    An object without public methods is treated as a data record, and all of its strings are yielded.
     """
     has_methods = any(callable(getattr(type(client), name, None)) for name in dir(type(client)) if name[0] != "_")
     pending = deque([(client, not has_methods)])
@@ -89,7 +93,7 @@ def _named_parts(value: Any) -> Iterable[tuple[object, Any]]:
 
 
 def harmless_headers(headers: Any) -> dict[str, str]:
-    """The headers that a handler may need. Any other one may carry a session."""
+    """Keep only the headers that error handlers may need. Any other could carry a session token."""
     return {str(name): str(value) for name, value in headers.items() if _HARMLESS_HEADER.fullmatch(str(name))}
 
 
@@ -100,10 +104,10 @@ class Mask:
     fragments: frozenset[str] = frozenset()
     keeps: KeptText = "all"
     headers: Any = None
-    """The headers of the error's response, which an SDK may keep under any name."""
+    """The response's headers object. It is matched by identity, since an SDK may store it under any name."""
 
     def apply(self, value: Any, name: str = "") -> Any:
-        """A masked copy of a value that has this name. An object other than a plain container stays as it is."""
+        """Return a masked copy of the value of field `name`. Custom objects are returned unchanged."""
         is_headers_argument = value is self.headers and value is not None and not name
         if type(value) is dict or is_headers_argument:
             is_headers = value is self.headers or name.lower().endswith("headers")
@@ -118,7 +122,7 @@ class Mask:
         return self._without_fragments(value)
 
     def _of_text(self, text: str) -> str:
-        """A JSON body stays JSON."""
+        """Mask a string. JSON is masked field by field, so that it stays valid."""
         if text.lstrip().startswith(("{", "[")):
             with suppress(ValueError, RecursionError):
                 parsed = json.loads(text)

@@ -1,4 +1,4 @@
-"""What a model may read of an exception that leaves its call in doubt."""
+"""Summarize a tool's exception for the model, when it is unknown whether the call took effect."""
 
 from collections.abc import Callable
 
@@ -11,13 +11,17 @@ from epochfence.text.secret_masking import without_credentials
 
 
 def summarize_error(error: BaseException, mask: Callable[[str], str], *, logs_messages: bool) -> ErrorSummary:
-    """The class, with the message that the log may store, or with the backend's reason for a refusal.
+    """Return the exception's class name and a message that is safe to show.
 
-    A message may hold an unlogged value in a form that `mask` cannot find, so it is replaced by the status. Only the
-    reason for a refusal is shown beside such a value, as it is if `no_effect` declares it.
+    The message is the first available of:
+
+    1. the backend's reason for refusing the request, which is always shown, as it is for `no_effect` errors;
+    2. the exception's message, if messages are logged and it cannot hold an unlogged value that `mask` might miss;
+    3. the HTTP status.
     """
     first = error
-    while isinstance(first, BaseExceptionGroup):  # the message of a task group only counts its errors
+    # An exception group's own message only counts its errors.
+    while isinstance(first, BaseExceptionGroup):
         first = first.exceptions[0]
     message = refusal_text(first)
     if not message and logs_messages and not is_withheld(error):

@@ -1,7 +1,7 @@
-"""Converts a model's arguments by the annotations of a tool, with Pydantic, as the agent frameworks do.
+"""Validate and convert a model's arguments against a tool's annotations with Pydantic, as agent frameworks do.
 
-A value that does not fit is refused. By default a parameter of a plain JSON type, such as `int` or `list[str]`, gets
-it as it was sent, because the tool may handle it.
+Invalid values are rejected. By default, parameters with a plain JSON type, such as `int` or `list[str]`, are lenient:
+an invalid value is passed through, because the tool may handle it.
 """
 
 import json
@@ -22,11 +22,11 @@ _MOST_ERRORS = 5
 
 
 class InvalidArgumentsError(Exception):
-    """The model has made a mistake. The message is for the model, and has none of the values."""
+    """The model sent invalid arguments. The message is meant for the model, and contains no argument values."""
 
 
 def validated(function: Callable[..., Any], given: Mapping[str, Any], *, validate: bool | None) -> dict[str, Any]:
-    """The arguments for the function. `validate`: True refuses every value that does not fit, False converts none."""
+    """Return the converted arguments. `validate=True` rejects every invalid value; False skips conversion."""
     signature = signature_of(function)
     try:
         signature.bind(**given)
@@ -53,7 +53,7 @@ def validated(function: Callable[..., Any], given: Mapping[str, Any], *, validat
 
 
 def _is_plain(annotation: Any) -> bool:
-    """Whether an annotation names only JSON types, without a constraint."""
+    """Return whether an annotation consists only of unconstrained JSON types."""
     origin = get_origin(annotation)
     parts = get_args(annotation)
     if origin is None:
@@ -69,7 +69,7 @@ def _converted(name: str, annotation: Any, value: Any) -> Any:
 
     try:
         validator = _cached_validator(annotation)
-    except TypeError:  # it has no hash
+    except TypeError:  # unhashable annotation
         validator = _validator(annotation)
     if validator is None:
         return value
@@ -86,7 +86,7 @@ def _converted(name: str, annotation: Any, value: Any) -> Any:
 
 
 def _validator(annotation: Any) -> "TypeAdapter[Any] | None":
-    """None if Pydantic has no schema for the annotation."""
+    """Return None if Pydantic has no schema for the annotation."""
     from pydantic import PydanticUserError, TypeAdapter
 
     try:

@@ -1,4 +1,8 @@
-"""The parameters of a fenced function as the log needs them: which are stored, their defaults, and their digest."""
+"""Inspect a fenced function's signature: which parameters are logged, and how each is serialized.
+
+Defaults and a digest of the signature are logged with each call, so that a later retry or undo can detect that a deploy
+has changed the tool.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -16,7 +20,7 @@ from epochfence.system.annotations import signature_of
 
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _MOST_BYTES_OF_A_DEFAULT = 4096
-"""A larger list or dict as a default is shared state, like a connection, and no value of a call."""
+"""A larger list, dict or set default is assumed to be shared state rather than call data, and is not logged."""
 _OF_ONE_PROCESS = re.compile(r" at 0x[0-9a-f]+|__(mp_)?main__\.")
 
 
@@ -33,15 +37,13 @@ class ToolParameters:
         declared = self.signature.parameters.values()
         self.forms = {name: Form(function, name) for name in (*self.signature.parameters, "return")}
         self.untyped = Form(function, "")
-        """The form of a value without an annotation."""
         self.forms |= {each.name: self.untyped for each in declared if each.kind in _VARIABLE}
         self.defaults = {each.name: each.default for each in declared if each.default is not Parameter.empty}
         self.keywords = next((each.name for each in declared if each.kind is Parameter.VAR_KEYWORD), None)
-        """The name of `**keywords`, if the function has that."""
 
     @cached_property
     def contexts(self) -> frozenset[str]:
-        """The parameters that are declared as a framework's own."""
+        """The parameters that a framework injects."""
         return frozenset(
             name
             for name, parameter in self.signature.parameters.items()
@@ -50,17 +52,16 @@ class ToolParameters:
 
     @cached_property
     def logged(self) -> list[str]:
-        """The parameters that have a value in each call, and that the log may hold."""
+        """The non-variadic parameters whose values may be logged."""
         left_out = {"self", *self._unlogged, *self.contexts}
         declared = self.signature.parameters.values()
         return [each.name for each in declared if each.name not in left_out and each.kind not in _VARIABLE]
 
     def takes(self, name: str) -> bool:
-        """Whether a call may have a value with this name."""
         return name in self.signature.parameters or self.keywords is not None
 
     def flat(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments, with each entry of `**keywords` under its own name."""
+        """Return the arguments with the `**kwargs` entries merged into the top level."""
         flat = dict(arguments)
         if self.keywords is not None and isinstance(flat.get(self.keywords), dict):
             flat.update(flat.pop(self.keywords))
@@ -68,7 +69,7 @@ class ToolParameters:
 
     @cached_property
     def stored_defaults(self) -> dict[str, StoredValue | None]:
-        """The defaults in their form for the log. None stands for a secret, or for an object that is no value."""
+        """The serialized defaults. None marks a secret, an unserializable object or shared state."""
         return {name: self._stored_default(name) for name in self.logged if name in self.defaults}
 
     def _stored_default(self, name: str) -> StoredValue | None:
@@ -86,8 +87,7 @@ class ToolParameters:
 
     @cached_property
     def digest(self) -> str:
-        """A digest that changes with each parameter, annotation and default, also within the classes in the
-        annotations."""
+        """A digest of the parameters, annotations and defaults, including the fields of annotated classes."""
         lines = [getattr(self._function, "__qualname__", ""), *sorted(self._unlogged)]
         for name in self.signature.parameters:
             annotation = self.forms[name].annotation

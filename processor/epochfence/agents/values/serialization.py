@@ -1,10 +1,14 @@
-"""Converts Python values to their JSON in the log, and back: answers, arguments and old states.
+"""Serialize Python values to JSON for the log, and restore them with their original types.
 
-A value is stored as JSON, and rebuilt from its annotation. If the annotation alone would give another value, a *shape*
-is stored beside the JSON. It names the parts that are not JSON themselves, such as bytes or a Decimal in a dict.
+A value is stored as its JSON *form* and normally restored from the function's annotation. If that would give a
+different value, a *shape* is stored too, which gives the types of the non-JSON parts:
 
-The annotation that rebuilds a value is today's, and may not be the one under which it was stored. So `Form.recovered`
-stores the rebuilt value again, and gives it only if that leads to the same JSON and the same kind.
+    value  {"price": Decimal("1.50")}
+    form   {"price": "1.50"}
+    shape  {"dict": {"price": "Decimal"}}
+
+A deploy may change the annotation in the meantime. So `ValueCodec.deserialize_checked` serializes the restored value
+again, and requires the same JSON and the same type tag (a digest of its types, see `type_tags`).
 """
 
 import base64
@@ -36,10 +40,13 @@ if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
 Shape = Any
-"""None for JSON, the name of a type, or `{kind of container: {place: shape}}`.
+"""The type information that a JSON form lacks. One of:
 
-A list is an *exact* shape: the shape, and a second form and shape that name each class and hold its fields as they are.
-It is for a value that validation would change, such as one with a validator that multiplies, or a subclass.
+- None: nothing beyond the annotation is needed.
+- A string: a scalar type's name, "json" (use as is), "typed" (needs the annotation) or "lost" (not logged).
+- `{container type: {key or index: shape}}`.
+- `[shape, exact form, exact shape]`. The *exact* pair records each class and its raw fields. It is used if validation
+  would change the value, as with a subclass or a validator that multiplies.
 """
 
 BYTES = "bytes"
@@ -47,7 +54,7 @@ _JSON = "json"
 _TYPED = "typed"
 _INT_KEYS = "int keys"
 _BY_NAME_OR_NOT: tuple[dict[str, Any], ...] = ({"by_name": True}, {})
-"""The JSON has the names of the fields, not their aliases. Pydantic knows `by_name` since 2.11."""
+"""The JSON uses field names, not aliases. The empty fallback is for Pydantic before 2.11, which lacks `by_name`."""
 _CLASS = "class "
 _LOST = "lost"
 _NO_CLASSES: Mapping[str, Any] = {}
@@ -58,11 +65,14 @@ _LISTS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, fro
 
 
 class ValueChangedError(UsageError):
-    """Today's code cannot have a stored value as it was. The message says why, and contains no value."""
+    """The current code cannot restore a logged value faithfully. The message gives the reason, but never the value."""
 
 
 class StoredValue(NamedTuple):
-    """A value in the log. `kind` is from `kind_of`: empty for plain JSON, and None if it is not known."""
+    """A serialized value. `kind` is its type tag: "" for plain JSON, None if unknown.
+
+    Its repr is hashed into logged signature digests, so do not rename the class or its fields.
+    """
 
     form: Any
     shape: Shape
@@ -70,7 +80,7 @@ class StoredValue(NamedTuple):
 
 
 def secrets_in(value: Any, around: tuple[int, ...] = ()) -> Iterator[Any]:
-    """The values of all secrets within a value. `around` has the ids of its containers, which it may refer to."""
+    """Yield the plaintext of every Pydantic secret nested in a value. `ancestor_ids` guards against cycles."""
     if id(value) in around:
         return
     if is_secret(value):
@@ -84,7 +94,7 @@ def secrets_in(value: Any, around: tuple[int, ...] = ()) -> Iterator[Any]:
 
 
 def packed(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
-    """The JSON form of a value, and its shape. Raises NoBodyError."""
+    """Return (form, shape). Raises NoBodyError if the value is not serializable."""
     kind = type(value)
     if kind in _PLAIN or (kind is float and math.isfinite(value)):
         return value, None
@@ -111,7 +121,7 @@ def packed(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
 
 
 def _with_its_class(value: Any) -> tuple[Any, Shape] | None:
-    """The exact form of a model, a dataclass or an enum. Secrets and excluded fields stay out of the log."""
+    """Return the exact form and shape of a model, dataclass or enum, omitting secrets and excluded fields."""
     if is_secret(value):
         return None, _LOST
     kind = type(value)
@@ -125,7 +135,10 @@ def _with_its_class(value: Any) -> tuple[Any, Shape] | None:
 
 
 class _NotStored:
-    """Stands for a secret or an excluded field. A use of it fails, where a default or a mask would do harm."""
+    """Placeholder for a secret or excluded field. It raises on use, since acting on a dummy value could do harm.
+
+    The class name is hashed into logged type tags, so do not rename it.
+    """
 
     def _fail(self, *_: object) -> Any:
         raise UsageError("this value is a secret or an excluded field, so the log does not have it")
@@ -134,7 +147,7 @@ class _NotStored:
 
 
 def _of_class(name: str, parts: dict[str, Any], near: Mapping[str, Any]) -> Any:
-    """An object with these fields, without validation. Raises ValueChangedError if today's class has other fields."""
+    """Build an instance without validation. Raises ValueChangedError if the class is missing or has changed."""
     kind: Any = find_class(name, near)
     if kind is not None and issubclass(kind, Enum):
         with suppress(ValueError, KeyError):
@@ -165,7 +178,7 @@ def _finish_model(model: Any, parts: dict[str, Any], extra: dict[str, Any]) -> N
 
 
 def classes_by_place(shape: Shape, place: str = "") -> dict[str, str]:
-    """The names of the classes in an exact shape, by their places in the value."""
+    """Return the class names in an exact shape, keyed by paths such as "/items/0"."""
     if isinstance(shape, list):
         return classes_by_place(shape[2])
     if not isinstance(shape, dict):
@@ -183,7 +196,7 @@ def _packed_parts(parts: dict[str, Any], *, exact: bool = False) -> tuple[dict[s
 
 
 def unpacked(form: Any, shape: Shape, near: Mapping[str, Any] = _NO_CLASSES) -> Any:
-    """The value of a JSON form, as far as its shape says. Without an exact shape, models stay dicts."""
+    """Restore a value from its shape alone. Models stay dicts unless the shape is exact."""
     if isinstance(shape, list):
         return unpacked(shape[1], shape[2], near)
     if shape == _LOST:
@@ -209,12 +222,11 @@ def unpacked(form: Any, shape: Shape, near: Mapping[str, Any] = _NO_CLASSES) -> 
 
 
 def needs_annotation(shape: Shape) -> bool:
-    """Whether a stored value had a part that only an annotation can rebuild, such as a model."""
+    """Return whether some part of the value, such as a model, can be restored only from an annotation."""
     return _has(shape, _TYPED)
 
 
 def lacks_parts(shape: Shape) -> bool:
-    """Whether a stored value had a secret or an excluded field."""
     return _has(shape, _LOST)
 
 
@@ -236,7 +248,7 @@ _adapter: "Callable[[Any], TypeAdapter[Any]]" = cache(_new_adapter)
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    """Equal, and of the same types: 1 is not 1.0."""
+    """Compare values and types recursively, so that 1 differs from 1.0."""
     if type(one) is not type(other):
         return False
     if type(one) is dict:
@@ -247,13 +259,13 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 def annotation_of(function: Callable[..., Any], name: str) -> Any:
-    """The annotation of a parameter, or of `return`. Any if there is none, or if it cannot be resolved."""
+    """Return the annotation of a parameter or of "return", or Any if it is missing or unresolvable."""
     function = unwrap(function)
     written = written_annotations(function).get(name, Parameter.empty)
     if written is Parameter.empty:
         return Any
     try:
-        # Only this one is read, because another may be imported only for type checkers.
+        # Resolve it in isolation: other annotations may use names imported only under TYPE_CHECKING.
         one = SimpleNamespace(__annotations__={name: written})
         return get_type_hints(one, getattr(function, "__globals__", {}), include_extras=True)[name]
     except Exception:  # noqa: BLE001 - an annotation is any expression
@@ -261,7 +273,7 @@ def annotation_of(function: Callable[..., Any], name: str) -> Any:
 
 
 class Form:
-    """The stored form of the values of one parameter of a function, or of its `return`."""
+    """Serializes and restores the values of one function parameter, or of "return"."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function
@@ -269,7 +281,7 @@ class Form:
 
     @cached_property
     def annotation(self) -> Any:
-        """It is read at the first use, because it may name a class that is defined after the function."""
+        """Resolved lazily, because it may name a class that is defined after the function."""
         return annotation_of(self._function, self._name)
 
     @cached_property
@@ -282,7 +294,6 @@ class Form:
 
     @cached_property
     def is_annotated(self) -> bool:
-        """Whether an annotation says what the value is."""
         written = written_annotations(unwrap(self._function)).get(self._name, Any)
         return written not in (Any, object, "Any", "object", "typing.Any")
 
@@ -292,11 +303,11 @@ class Form:
 
     @property
     def near(self) -> Mapping[str, Any]:
-        """Where a class that has moved is looked up by its name: in the annotation, and in the function's module."""
+        """Where to look up a class that has moved: in the annotation, then in the function's module."""
         return ChainMap(self._annotated_classes, getattr(unwrap(self._function), "__globals__", {}))
 
     def stored(self, value: Any, *, exact: bool = True) -> StoredValue:
-        """The value for the log. Its shape is None if the annotation alone rebuilds it. Raises NoBodyError."""
+        """Serialize a value with the simplest shape that restores it. Raises NoBodyError."""
         if type(value) is self.annotation and type(value) in _PLAIN:
             return StoredValue(value, None, "")
         try:
@@ -318,13 +329,12 @@ class Form:
         return StoredValue(form, shape, kind_of(rebuilt))
 
     def is_exact(self, value: Any, form: Any, shape: Shape) -> bool:
-        """Whether `rebuilt` gives the value again."""
         if lacks_parts(shape):
             return False
         return not _has(shape, _TYPED) or _is_same(self.rebuilt(form, shape), value)
 
     def rebuilt(self, form: Any, shape: Shape) -> Any:
-        """The value of a JSON form. Parts that the annotation does not accept stay JSON."""
+        """Restore a value on a best-effort basis. Parts that fail validation stay JSON."""
         if isinstance(shape, list):
             return unpacked(form, shape, self.near)
         value = unpacked(form, shape)
@@ -336,7 +346,7 @@ class Form:
         return validated
 
     def recovered(self, stored: StoredValue) -> Any:
-        """The value that was stored, perhaps under another annotation. Raises ValueChangedError for another value."""
+        """Restore a value, or raise ValueChangedError if the current annotation would alter it."""
         form, shape, kind = stored
         if shape is None and form is None:
             return None
@@ -347,7 +357,7 @@ class Form:
         return value
 
     def _with_the_stored_json(self, form: Any, shape: Shape) -> Any:
-        """Today's value for a stored form. Raises ValueChangedError if that value has another JSON."""
+        """Restore a value, and raise ValueChangedError unless it serializes back to `form`."""
         if shape is None:
             value = self._validated(form, form)
         elif not isinstance(shape, list) and _has(shape, _TYPED) and _has(shape, BYTES):
@@ -367,7 +377,7 @@ class Form:
         return value
 
     def converted(self, form: Any) -> Any:
-        """The JSON that today's annotation makes of a stored form. A form that it does not accept stays as it is."""
+        """Round-trip JSON through the current annotation. Invalid input is returned unchanged."""
         value = self._validated(form, form)
         if value is _NOT_ACCEPTED:
             return form
@@ -377,7 +387,7 @@ class Form:
             return form
 
     def _validated(self, value: Any, form: Any) -> Any:
-        """Validate a value by the annotation, or else its JSON `form`. _NOT_ACCEPTED if it refuses both."""
+        """Validate `value`, falling back to its JSON `form` unless that is _INVALID. Return _INVALID on failure."""
         if (type(value) is self.annotation and type(value) in _PLAIN) or self._validator is None:
             return value
         tries = [partial(self._validator.validate_python, value)]
@@ -391,7 +401,7 @@ class Form:
 
 
 def _kind_of_exact(form: Any, shape: Shape) -> str:
-    """The kind that an exact form has when it is rebuilt. Empty if no process can rebuild it."""
+    """Return the type tag of the restored value, or "" if it cannot be restored."""
     try:
         return kind_of(unpacked(form, shape))
     except ValueChangedError:
@@ -399,7 +409,7 @@ def _kind_of_exact(form: Any, shape: Shape) -> str:
 
 
 def json_form(form: Any, shape: Shape) -> Any:
-    """A stored value as JSON values, but with its bytes."""
+    """Return the JSON form with its base64 strings decoded to bytes, and nothing else restored."""
     if isinstance(shape, list):
         return json_form(form, shape[0])
     if shape == BYTES:

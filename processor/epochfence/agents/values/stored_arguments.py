@@ -1,21 +1,21 @@
-"""The arguments of a fenced function in the log: a JSON object with the given values by name, and the fence's notes.
+"""The log format of a call's arguments: a JSON object of values by parameter name, plus metadata under `@` keys.
 
-| name | holds |
+| key | holds |
 |---|---|
-| `@unlogged` | a digest of the values that are left out |
-| `@object` | a digest of the object of a method |
-| `@asked` | a digest of the model's arguments, if the framework has changed them |
-| `@types` | the shape of each value that its annotation cannot rebuild, and the notes below |
+| `@unlogged` | a digest of the secret and unlogged values |
+| `@object` | for a method, a tag that identifies `self` |
+| `@asked` | a digest of the model's normalized arguments, if the framework changed them |
+| `@types` | the shape (type metadata) of each value that its annotation cannot restore, and the keys below |
 
-| name in `@types` | holds |
+| key in `@types` | holds |
 |---|---|
-| `@format` | 4. Versions 0.2.0 and 0.3.0 wrote none of these notes |
+| `@format` | 4. Versions 0.2.0 and 0.3.0 wrote none of these keys |
 | `@signature` | a digest of the function's parameters, annotations and defaults |
-| `@defaults` | the default of each parameter that the caller has left out. Null if it has no JSON |
-| `@kinds` | the kind of each value that is more than JSON: a digest of its types, and the names of its classes |
-| `@sent` | a digest of the model's arguments as it sent them, if they are not the given values |
+| `@defaults` | the default of each omitted parameter, or null if it is not serializable |
+| `@kinds` | the type tag of each non-JSON value: a digest of its types, and its class names |
+| `@sent` | a digest of the model's verbatim arguments, if they differ from what the tool received |
 
-The notes of format 4 stand within `@types`, and none is a list. So version 0.3.0 ignores them when it compares calls.
+Version 0.3.0 ignores non-list values in `@types` when it compares calls, which is why the newer keys are nested there.
 """
 
 from dataclasses import dataclass, field
@@ -39,7 +39,7 @@ _WITHOUT_NOTES = 3
 
 @dataclass(slots=True)
 class StoredArguments:
-    """The parts of a call's arguments in the log. `given` has JSON forms, and `digests` the fence's by their names."""
+    """Parsed arguments. `explicit` has the JSON values that the caller passed; `digests` is indexed by `@` key."""
 
     given: dict[str, Any] = field(default_factory=dict)
     shapes: dict[str, Shape] = field(default_factory=dict)
@@ -52,7 +52,6 @@ class StoredArguments:
 
     @classmethod
     def of(cls, body: bytes | None) -> "StoredArguments":
-        """Read the arguments of a ToolCall or a dispatch."""
         logged = read(body)
         stored = cls({name: form for name, form in logged.items() if not name.startswith("@")})
         stored.digests = {name: logged[name] for name in (UNLOGGED, OBJECT, ASKED) if name in logged}
@@ -69,7 +68,6 @@ class StoredArguments:
         return stored
 
     def to_json(self) -> dict[str, Any]:
-        """The object for the log."""
         notes = {_SIGNATURE: self.signature, _DEFAULTS: self.defaults, _KINDS: self.kinds, _SENT: self.sent}
         filled = {name: note for name, note in notes.items() if note}
         return {**self.given, **self.digests, SHAPES: {**self.shapes, **filled, _FORMAT: self.format}}
@@ -81,11 +79,9 @@ class StoredArguments:
 
     @property
     def is_of_a_newer_version(self) -> bool:
-        """Whether this version of epochfence does not know the rules of the call."""
         return self.format > FORMAT
 
     def given_value(self, name: str) -> StoredValue:
-        """A value that the caller gave."""
         kind = None
         if self.has_its_defaults:
             kind = self.kinds.get(name, "")
@@ -93,6 +89,6 @@ class StoredArguments:
 
     @property
     def forms(self) -> dict[str, Any]:
-        """The JSON forms of all values that the tool got, as far as the log has them."""
+        """The JSON of every logged argument, including defaults."""
         defaults = {name: default.form for name, default in self.defaults.items() if default is not None}
         return defaults | self.given

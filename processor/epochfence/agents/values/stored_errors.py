@@ -1,12 +1,15 @@
-"""A `no_effect` error in the log. A repeated call raises it again, with its class, its fields and its status.
+"""Serialize a tool's `no_effect` exception, so that a retry of the call can raise it again.
 
-| what the log has | of the author's error | of a backend's error |
+`no_effect` declares the exceptions that prove a call did nothing. The restored exception has the same class, attributes
+and HTTP status. Since exceptions can echo secrets, what is logged depends on the call's unlogged arguments:
+
+| unlogged arguments | exception from the tool's author | exception from a backend library |
 |---|---|---|
-| usually | all | all but credentials |
-| beside an unlogged client | all but credentials and the client's texts | numbers and codes |
-| beside an unlogged value | the class | the class and the status |
+| none | everything | everything but credentials |
+| a client object | everything but credentials and the client's strings | numbers and error codes |
+| a data value | the class | the class and the status |
 
-Earlier releases read `args` and `fields`, and ignore `bases`, `objects` and `response`.
+Older releases read `args` and `fields`, and ignore `bases`, `objects` and `response`.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -29,7 +32,7 @@ from epochfence.text.secret_masking import without_credentials
 
 _OF_OS_ERROR = ("errno", "strerror", "filename")
 _LARGEST_PART_BYTES = 16_384
-"""A refusal that is too large for the log would leave its call in doubt, so larger parts are left out."""
+"""Larger fields are dropped. If the log rejected the error as oversized, the call's outcome would be unknown."""
 
 
 def stored_error(
@@ -37,7 +40,8 @@ def stored_error(
 ) -> dict[str, Any]:
     """Convert an exception to JSON.
 
-    `has_messages` is the setting `error_messages`, for a library's text. `clients` are the unlogged arguments.
+    `declared` is the tool's `no_effect` option. `logs_messages` is the `error_messages` setting, which applies to
+    library messages. `clients` are the unlogged arguments.
     """
     base = next((test for test in declared if isinstance(test, type) and isinstance(error, test)), type(error))
     stored = {"error": base.__name__, **_names_of(error), "message": "", "args": []}
@@ -56,7 +60,7 @@ def stored_error(
 
 
 def text_for_model(error: BaseException) -> str:
-    """The author's own message, or the reason in a library's error."""
+    """Return the tool author's own message, or the reason extracted from a library's exception."""
     message = message_of(error)[:_LARGEST_PART_BYTES]
     if not _is_of_backend(error):
         return message
@@ -68,19 +72,23 @@ def text_for_model(error: BaseException) -> str:
 
 
 def refusal_text(error: BaseException | None) -> str:
-    """For a call in doubt: why its last request was refused. Empty if it was not."""
+    """Return the backend's reason for refusing a request, or "" if the error is not a refusal."""
     return text_for_model(error) if error is not None and classify(error).has_reason else ""
 
 
 def _is_of_backend(error: BaseException) -> bool:
-    """Whether the error has a library's class, and tells of a request."""
+    """Return whether this is a library's exception class that describes a failed request."""
     kind, response = classify(error)
     tells_of_request = response is not None or kind is not ErrorKind.UNKNOWN
     return tells_of_request and not is_authors_class(type(error))
 
 
 def _kept_beside_client(error: BaseException) -> KeptText:
-    """The author chooses what a field holds, but not what a backend repeats. A built-in class has only a message."""
+    """Choose how much text to log when the call has an unlogged client.
+
+    Fields set by the tool's author are trusted. A backend may echo anything, so only its codes are logged. Built-in
+    exceptions have just a free-form message, which is reduced to ordinary words.
+    """
     if is_authors_class(type(error)):
         return "all"
     if not is_raised_by_author(error) or http_response_of(error) is not None:
@@ -89,7 +97,7 @@ def _kept_beside_client(error: BaseException) -> KeptText:
 
 
 def _names_of(error: BaseException) -> dict[str, Any]:
-    """A library may create a class on first use, as botocore does. Another process then has only its bases."""
+    """Record the class and its bases. botocore creates classes lazily, so another process may have only the bases."""
     kind = type(error)
     names: dict[str, Any] = {"class": kind.__qualname__, "module": kind.__module__}
     bases = [[base.__module__, base.__qualname__] for base in kind.__mro__[1:] if package_of(base) == package_of(kind)]
@@ -113,7 +121,7 @@ def _status_alone(error: BaseException) -> dict[str, Any]:
 
 
 def _plain_parts(error: BaseException, mask: Mask | None) -> dict[str, Any]:
-    """The arguments, and the fields that need no class."""
+    """Serialize `args` and the attributes that can be restored without a custom class."""
     args, shape = _storable(list(error.args), mask) or _storable([text_for_model(error)], mask) or ([], None)
     parts = {name: _storable(value, mask, name) for name, value in _fields_of(error).items()}
     fields = {name: part for name, part in parts.items() if part is not None and not needs_annotation(part[1])}
@@ -121,7 +129,7 @@ def _plain_parts(error: BaseException, mask: Mask | None) -> dict[str, Any]:
 
 
 def _other_parts(error: BaseException, mask: Mask, *, has_messages: bool) -> dict[str, Any]:
-    """The response, and the fields that hold an enum, a model, an SDK's record or another error."""
+    """Serialize the response, and attributes that hold an enum, a model, a Stripe object or another exception."""
     objects: dict[str, Any] = {}
     for name, value in _fields_of(error).items():
         if isinstance(value, BaseException):
@@ -141,22 +149,24 @@ def _other_parts(error: BaseException, mask: Mask, *, has_messages: bool) -> dic
 
 
 def _storable(value: Any, mask: Mask | None, name: str = "", *, exact: bool = False) -> tuple[Any, Shape] | None:
-    if isinstance(value, Iterator):  # such as the body of urllib's error, which the caller still wants to read
+    # Do not consume a stream that the caller may still read, such as the body of a urllib error.
+    if isinstance(value, Iterator):
         return None
     with suppress(NoBodyError, RecursionError):
         form, shape = packed(value if mask is None else mask.apply(value, name), exact=exact)
         if mask is not None and (exact or needs_annotation(shape)):
-            form = mask.apply(form, name)  # the texts within an object show only now
+            # Strings inside custom objects can be masked only after packing.
+            form = mask.apply(form, name)
         if len(as_bytes([form, shape])) <= _LARGEST_PART_BYTES:
             return form, shape
     return None
 
 
-# ---- back to an exception -------------------------------------------------------------------------------------------
+# ---- deserialization -------------------------------------------------------------------------------------------------
 
 
 def rebuilt_error(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> BaseException | None:
-    """The exception that a function has raised earlier. None if today's code does not declare or know its class."""
+    """Restore a logged exception. Return None if its class is no longer declared or loaded."""
     for kind in _classes_for(stored, declared):
         with suppress(Exception):  # the class needs an object that the log does not have
             error = _instance_of(kind, stored)
@@ -167,7 +177,7 @@ def rebuilt_error(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> Ba
 
 
 def _classes_for(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> Iterator[type[BaseException]]:
-    """The classes that the error may get, the best first. Nothing is imported for a name in the log."""
+    """Yield the classes to try, best match first. Names from the log are never imported."""
     bases = [test for test in declared if isinstance(test, type) and test.__name__ == stored.get("error")]
     subclasses = dict.fromkeys(kind for base in bases for kind in _subclasses(base))
     namesakes = [kind for kind in subclasses if kind.__qualname__ == stored.get("class")]
@@ -175,7 +185,7 @@ def _classes_for(stored: dict[str, Any], declared: tuple[ErrorTest, ...]) -> Ite
     yield from _merged([kind for kind in namesakes if kind.__module__ == stored.get("module")])
     if has_predicate:
         yield from _find_loaded([stored.get("module"), stored.get("class")])
-    # A deploy may have moved the class, but among several namesakes it cannot be found. Old records have no module.
+    # Match by name alone if a deploy moved the class and the name is unambiguous, or if an old record has no module.
     if "module" not in stored or len({kind.__module__ for kind in namesakes}) == 1:
         yield from _merged(namesakes)
     yield from bases
@@ -193,14 +203,14 @@ def _find_loaded(name: list[Any]) -> list[type[BaseException]]:
 
 
 def _merged(namesakes: list[type[BaseException]]) -> list[type[BaseException]]:
-    """botocore has a class of one name for each session and service. The handler may name any of them."""
+    """Combine botocore's per-session, per-service classes into one subclass, so that `except` matches any of them."""
     if len(namesakes) > 1 and all(kind.__module__ == "botocore.errorfactory" for kind in namesakes):
         return [_stand_in_for(*namesakes)]
     return namesakes
 
 
 class _StandIn:
-    """A base for a subclass that can be printed without the library's objects."""
+    """Overrides a library's `__str__` and `__repr__`, which may need attributes that were not logged."""
 
     __str__ = BaseException.__str__
     __repr__ = BaseException.__repr__
@@ -231,7 +241,7 @@ def _instance_of(kind: type[BaseException], stored: dict[str, Any]) -> BaseExcep
             with suppress(AttributeError):
                 object.__setattr__(error, name, unpacked(form, shape))
     for name, part in stored.get("objects", {}).items():
-        with suppress(Exception):  # today's code lacks the field's class
+        with suppress(Exception):  # the field's class no longer exists
             object.__setattr__(error, name, _rebuilt_object(part))
     if stored.get("response"):
         with suppress(Exception):  # another version of the library

@@ -1,7 +1,8 @@
-"""The response within a stored error. A handler finds it again where its library puts it.
+"""Serialize and restore the HTTP or gRPC response attached to a logged exception.
 
-The log has the status, the body and a few headers. Of the request it has only the method, because a URL or a header
-may be a credential. No library is imported: the error's class has loaded its own.
+Handler code such as `error.response.status_code` must also work when a retry re-raises the exception from the log. The
+status, body and a few headers are stored. Only the method is stored from the request, since its URL and headers may
+hold credentials. Libraries come from `sys.modules`, where the exception's class has already loaded them.
 """
 
 import io
@@ -21,7 +22,7 @@ _LONGEST_BODY = 16_384
 
 
 class StoredMapping(dict[str, Any]):
-    """Stands for headers or for an SDK's record. A key may have any case, and is an attribute too."""
+    """A case-insensitive dict with attribute access, which substitutes for headers or an SDK's record type."""
 
     def __missing__(self, key: str) -> Any:
         return {name.lower(): value for name, value in self.items()}[key.lower()]
@@ -35,14 +36,13 @@ class StoredMapping(dict[str, Any]):
         return StoredMapping(self[name]) if isinstance(self[name], dict) else self[name]
 
     def get(self, key: str, default: Any = None) -> Any:
-        """The value for the key in any case, or the default."""
         with suppress(KeyError):
             return self[key]
         return default
 
 
 class StoredResponse(StoredMapping):
-    """Stands for the response of another SDK. Its items are the headers for httplib2, and otherwise the JSON body."""
+    """A generic substitute for an SDK's response. Its items are the JSON body or, for httplib2, the headers."""
 
     def __init__(self, stored: dict[str, Any]) -> None:
         self.status = self.status_code = stored["status"]
@@ -58,12 +58,11 @@ class StoredResponse(StoredMapping):
         return True
 
     def json(self) -> Any:
-        """The parsed body."""
         return json.loads(self.text)
 
 
 def stored_response(error: BaseException, mask: Mask | None) -> dict[str, Any] | None:
-    """The JSON form of the error's response, if it has one. Without a mask it has nothing but the status."""
+    """Return the error's response as JSON, if it has one. Without a mask, omit the reason, headers and body."""
     facts = http_response_of(error)
     attributes = attributes_of(error)
     field = next((name for name in ("response", "resp") if status_in(attributes.get(name))), "")
@@ -91,7 +90,7 @@ def _body_of(response: object) -> str:
 
 
 def restore_response(error: Any, stored: dict[str, Any]) -> None:
-    """Give a rebuilt error its response."""
+    """Attach the response to a restored exception, where its library would put it."""
     names = class_names(error)
     if stored["grpc"]:
         _restore_grpc(error, stored)
@@ -130,7 +129,7 @@ def _rebuilt_response(stored: dict[str, Any]) -> Any:
 
 
 def _restore_urllib(error: Any, stored: dict[str, Any]) -> None:
-    """The error is its own response, and a file."""
+    """Reinitialize an HTTPError, which doubles as the file-like response."""
     headers = Message()
     for name, value in stored["headers"].items():
         headers[name] = value
@@ -141,7 +140,7 @@ def _restore_urllib(error: Any, stored: dict[str, Any]) -> None:
 
 
 def _restore_grpc(error: Any, stored: dict[str, Any]) -> None:
-    """The errors of the blocking client have no public constructor."""
+    """Restore a gRPC status. The sync client's errors have no public constructor, so set their private state."""
     grpc = sys.modules["grpc"]
     code = grpc.StatusCode[stored["grpc"]]
     if "grpc.AioRpcError" in class_names(error):

@@ -1,12 +1,11 @@
-"""The kind of a value: the facts that its JSON does not have, and that another annotation could therefore change
-unseen.
+"""Compute *type tags*, which detect that a changed annotation would reinterpret a logged JSON value.
 
-The JSON `2` may be the second member of an enum, and `"1.50"` a text or a Decimal. So the log has a value's kind beside
-its JSON. A kind is a digest, and then the names of the value's classes, with spaces between them:
+The JSON `2` may be an int or an enum member, and `"1.50"` a str or a Decimal. So each value is logged with a tag, such
+as "1a2b3c4d Order Status": a digest followed by class names.
 
-- The digest covers the type of each part that is not JSON itself, the name of each member of an enum, and the places of
-  a NamedTuple's fields. A new field that is None does not change it.
-- A class may get a new name. So its name only counts while today's annotation still has a class with that name.
+- The digest covers the type of each non-JSON part, enum member names, and the positions of NamedTuple fields. Adding a
+  field whose value is None does not change it.
+- Classes can be renamed, so a class name must match only if the current annotation still has a class of that name.
 """
 
 import zlib
@@ -20,7 +19,7 @@ _JSON_LEAVES = (str, int, float, bool, type(None))
 
 
 def kind_of(value: Any) -> str:
-    """The kind of a value. It is empty if the value is JSON itself."""
+    """Return the value's type tag, or "" for plain JSON."""
     classes: set[str] = set()
     facts = sorted(_facts(value, "", classes))
     if not facts:
@@ -30,7 +29,7 @@ def kind_of(value: Any) -> str:
 
 
 def is_of_kind(value: Any, stored_kind: str, annotated_classes: Collection[str]) -> bool:
-    """Whether today's value has the stored kind. `annotated_classes`: the names of the classes in its annotation."""
+    """Check a restored value against its logged tag. `annotated_classes` are the class names in its annotation."""
     digest, *classes = kind_of(value).split(" ")
     stored_digest, *stored_classes = stored_kind.split(" ")
     passed_over = [name for name in stored_classes if name not in classes and name in annotated_classes]
@@ -38,14 +37,13 @@ def is_of_kind(value: Any, stored_kind: str, annotated_classes: Collection[str])
 
 
 def has_enum(value: Any) -> bool:
-    """Whether the value, or a part of it, is a member of an enum."""
     if isinstance(value, Enum):
         return True
     return any(has_enum(part) for _, part in _parts(parts_of(value) or value))
 
 
 def _facts(value: Any, place: str, classes: set[str]) -> Iterator[str]:
-    """A line for each part that is more than JSON. Adds the names of enums, models and dataclasses to `classes`."""
+    """Yield a line for each non-JSON part, and add the names of enums, models and dataclasses to `classes`."""
     if type(value) in _JSON_LEAVES:
         return
     fields = parts_of(value)
@@ -68,14 +66,14 @@ def _facts(value: Any, place: str, classes: set[str]) -> Iterator[str]:
 
 
 def _facts_of_key(key: Any, place: str, classes: set[str]) -> Iterator[str]:
-    """JSON has only texts as keys, so a number is more than JSON here."""
+    """Describe a dict key. JSON keys are strings, so even a number's type must be recorded."""
     if type(key) in _JSON_LEAVES and type(key) is not str:
         yield f"{place} key {type(key).__name__}"
     yield from _facts(key, f"{place} key", classes)
 
 
 def _parts(value: Any) -> Iterator[tuple[object, Any]]:
-    """The parts of a container, each with the name of its place."""
+    """Yield (path segment, item) for each item of a container."""
     if isinstance(value, Mapping):
         for key, item in value.items():
             yield key if type(key) in _JSON_LEAVES else "", item

@@ -1,12 +1,13 @@
-"""`undo.args`: the values that a tool got, as today's code of that tool can have them.
+"""Restore a logged call's arguments as `undo.args`, although a deploy may have changed the tool since.
 
-An undo gets the value that the tool got, or it gets none and the call is escalated:
+An undo must never act on different values than the tool received. On a mismatch, `PersonNeeded` escalates the call to
+an operator:
 
-1. A stored name that is no parameter any more stops the whole undo, because the undo cannot know that it needs it.
-2. A value that today's annotation would change stops the undo when it reads that value.
-3. So does a parameter that the call did not have. Its default is today's, and says nothing about the call.
+1. If a logged parameter no longer exists, escalate at once, because the undo cannot know that it needs the value.
+2. If the current annotation would alter a value, escalate when the undo reads it.
+3. Do the same for a parameter added since the call, whose default says nothing about that call.
 
-Versions 0.2.0 and 0.3.0 stored no defaults. Only their calls get today's.
+Versions 0.2.0 and 0.3.0 logged no defaults, so their calls get the current defaults instead.
 """
 
 from collections.abc import Iterator
@@ -19,11 +20,11 @@ from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.calls.tools import PersonNeeded
 
 _NOT_KNOWN = object()
-"""Stands for a changed value. Pydantic reads a dict without `__getitem__`, and might accept None."""
+"""Placeholder for an altered value. None is unsafe, because Pydantic bypasses `__getitem__` and might accept it."""
 
 
 class MisfitConsequence(Enum):
-    """The consequence of a misfit for the undo or the repetition of a call."""
+    """How a mismatch affects an undo or a retry of the call."""
 
     STOPS = "a person is asked"
     STOPS_IF_READ = "a person is asked if the undo reads this value"
@@ -33,16 +34,16 @@ class MisfitConsequence(Enum):
 
 
 class Misfit(NamedTuple):
-    """A way in which today's code does not fit a stored call. `why` names no value."""
+    """An incompatibility between the current code and a logged call. `reason` never contains argument values."""
 
     reach: MisfitConsequence
     why: str
 
 
 class UndoArguments(dict[str, Any]):
-    """The values by name. Reading one that the fence cannot give raises PersonNeeded.
+    """A dict of arguments that raises PersonNeeded when an unrecoverable value is read.
 
-    `refusal` keeps that error, because the undo may catch it.
+    The error is also saved in `escalation`, in case the undo catches it.
     """
 
     def __init__(self, values: dict[str, Any], misfits: dict[str, Misfit]) -> None:
@@ -63,32 +64,28 @@ class UndoArguments(dict[str, Any]):
         return super().__iter__()  # with this method, `**args` and `dict(args)` read through `__getitem__`
 
     def get(self, name: str, default: Any = None) -> Any:
-        """The value, or `default` if the call had no such parameter."""
         return self[name] if name in self else default  # noqa: SIM401 - this is `get`
 
     def pop(self, name: str, *default: Any) -> Any:
-        """Remove a value, and return it."""
         if name in self or not default:
+            # Raises if the value is unrecoverable.
             self[name]
         return super().pop(name, *default)
 
     def copy(self) -> dict[str, Any]:
-        """A plain dict of all values."""
         return {name: self[name] for name in self}
 
     def items(self) -> Any:
-        """All names with their values."""
         return self.copy().items()
 
     def values(self) -> Any:
-        """All values."""
         return self.copy().values()
 
 
 class KeywordValues(dict[str, Any]):
-    """The values of a function with `**keywords`. Each keyword stands under its own name.
+    """Arguments with the `**kwargs` entries merged into the top level.
 
-    The name of the parameter itself still gives their dict, as in version 0.3.0.
+    Keys in `nested` can be looked up but are not iterated. This keeps `args["kwargs"]` working as in 0.3.0.
     """
 
     nested: dict[str, Any]
@@ -97,18 +94,17 @@ class KeywordValues(dict[str, Any]):
         return self.nested[name]
 
     def get(self, name: str, default: Any = None) -> Any:
-        """The value with this name, or `default`."""
         if name in self or name in self.nested:
             return self[name]
         return default
 
 
 class _KeywordUndoArguments(KeywordValues, UndoArguments):
-    """The values for the undo of a function with `**keywords`."""
+    """Undo arguments for a function that takes `**kwargs`."""
 
 
 def recover(parameters: ToolParameters, stored: StoredArguments) -> tuple[dict[str, Any], dict[str, Misfit]]:
-    """The values of a stored call for today's code, and the misfit of each name that has one."""
+    """Return (restored values, mismatches), both by parameter name."""
     if stored.is_of_a_newer_version:
         return {}, {"": Misfit(MisfitConsequence.STOPS, "a newer version of epochfence has made the call")}
     values: dict[str, Any] = {}
@@ -157,7 +153,7 @@ def _recovered(parameters: ToolParameters, name: str, stored: StoredValue) -> An
 
 
 def undo_arguments(parameters: ToolParameters, stored: StoredArguments) -> UndoArguments:
-    """The values for an undo or a lookup. Raises PersonNeeded if a misfit stops the whole undo."""
+    """Build the arguments for an undo or a lookup. Raises PersonNeeded if a mismatch requires immediate escalation."""
     values, misfits = recover(parameters, stored)
     for misfit in misfits.values():
         if misfit.reach is MisfitConsequence.STOPS:

@@ -1,1 +1,1 @@
-"""The adapter interface of 0.2.0, the identities of calls before 0.4.0, and turns that are known by their texts."""
+"""Support for older releases: the 0.2.0 adapter interface, pre-0.4.0 call ids, and old message texts."""

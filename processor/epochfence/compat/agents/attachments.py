@@ -1,4 +1,7 @@
-"""A digest of the images and files in a user's message. It is the same whenever that message is sent again."""
+"""Hash the images and files in a user message, to recognize the message when it is resent.
+
+Anything that can vary between sends is ignored: order, per-request options, URL signatures and generated ids.
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +15,7 @@ _GENERATED_ID = re.compile(r"lc_[0-9a-f-]{36}")
 
 
 def digest_of_attachments(parts: Sequence[Any]) -> str:
-    """Empty if there are none. A part is a dict or an object of any SDK."""
+    """Return a digest of content blocks (dicts or SDK objects), or "" if there are none."""
     if not parts:
         return ""
     digests = sorted(sha256(value).digest() for value in _values_in(parts))

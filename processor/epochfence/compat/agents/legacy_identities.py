@@ -1,4 +1,7 @@
-"""Recognizes the calls that 0.2.0 and 0.3.0 have stored, so that a retry after an upgrade does not run them again."""
+"""Recognize calls stored by 0.2.0 and 0.3.0, so that a retry after an upgrade does not run them again.
+
+A keyed call's id is derived from the text of its key, which those releases formatted differently.
+"""
 
 from typing import Any
 
@@ -10,12 +13,12 @@ from epochfence.protocol.events import ToolCall
 
 
 def is_older_than_0_4_0(call: ToolCall) -> bool:
-    """Whether a legacy id counts for this call. In a newer call, the same id may stand for another key."""
+    """Return whether a legacy id may match this call. For a newer call, the same id could mean a different key."""
     return not StoredArguments.of(call.arguments).has_its_defaults
 
 
 def legacy_key_texts(given: Given, keys: list[Any], tool_name: str, present_text: str) -> list[str]:
-    """The texts that a key had. `keys` has today's key, and then those made from the arguments in their old forms."""
+    """Return the key's legacy texts. `keys[0]` is the current key; the rest come from legacy argument layouts."""
     hidden = given.hidden_texts
     texts = []
     if given.tool.parameters.keywords is not None:
@@ -26,10 +29,7 @@ def legacy_key_texts(given: Given, keys: list[Any], tool_name: str, present_text
 
 
 def is_equal_in_0_2_0(given: Given, theirs: StoredArguments, call: ToolCall) -> bool:
-    """Whether version 0.2.0 has stored this call with these arguments.
-
-    That version logged the arguments as it got them, and gave the call no label.
-    """
+    """Return whether 0.2.0 stored this call with the same arguments. It logged them raw, and set no labels."""
     if theirs.has_its_defaults or theirs.digests or CONVERSATION in call.labels:
         return False
     return theirs.given in (json_of(given.arguments), json_of(given.asked))

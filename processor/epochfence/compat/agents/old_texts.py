@@ -1,4 +1,4 @@
-"""The sentences by which a stored history shows that an answer came from the fence of an earlier release."""
+"""Retry advice that older releases put in tool results, used to recognize those results in stored histories."""
 
 ADVICE_UNTIL_0_6 = (
     "Do not call it again for this request: tell the user what has happened, and let the user decide.",

@@ -1,13 +1,16 @@
-"""Finds the end of an earlier history among the entries of its conversation, as pure functions.
+"""Locate the end of a truncated chat history in the conversation's ledger, for a rewind.
 
-A rewind undoes all calls after that end. That a history lacks a call is no evidence: it may be a window, or have only
-texts. So its last exchange must be found in the log, by the first of these that applies:
+When a user edits or regenerates a message, the application passes the messages it keeps, and all later calls are
+undone. A call that is absent from those messages is not necessarily later: the history may be a sliding window, or text
+only. So its last *exchange* (a user message and the response) is located by the first of these that applies:
 
-1. a bookmark on its last reply
+1. a bookmark (ledger cursor) on its last reply
 2. the ids of its tool calls
-3. the digest of all its user messages, which a logged turn had or began on
+3. its *key*, the digest of all user messages so far
 
-If no place fits, or the places that fit differ in what they undo, the end is unknown.
+Each finished turn leaves a `Receipt` with its key, a digest of its reply, and its *base*: the key of the history it
+started from. Positions are entry numbers in the ledger. If no position matches, or the matches would undo different
+calls, the end is unknown.
 """
 
 from bisect import bisect_left, bisect_right
@@ -22,13 +25,13 @@ from epochfence.compat.agents.text_turns import Exchange, TextTurn, differ
 from epochfence.protocol.conventions.ledgers import Receipt
 
 CallName = tuple[str, str]
-"""A tool_call_id and the model's name of the tool. Models reuse ids, so it may name several calls."""
+"""(tool_call_id, tool name). Not unique, because models reuse ids."""
 
 _SPOKEN = (MessageKind.USER, MessageKind.MODEL, MessageKind.ANSWER, MessageKind.RESTORED)
 
 
 class LoggedCall(NamedTuple):
-    """An entry for a fenced call within a call of the model."""
+    """A ledger entry for a fenced call. One model tool call (`model_call_id`) can make several."""
 
     number: int
     call_id: str
@@ -39,39 +42,38 @@ class LoggedCall(NamedTuple):
 
 @dataclass(frozen=True)
 class LoggedConversation:
-    """The log's side of the comparison, oldest first. All numbers count entries of the conversation."""
+    """The ledger data needed for the search, oldest first."""
 
     calls: Sequence[LoggedCall]
     receipts: Sequence[tuple[int, Receipt]]
-    """Each with the number at which its turn ended."""
+    """(position at which the turn ended, its receipt)."""
     standing: Sequence[int]
-    """The model's calls whose effects may stand."""
+    """Positions of the model's calls whose effects may still exist."""
     has_declared_turns: bool = False
-    """Such turns leave no digest of their texts."""
+    """Whether the application supplied turn ids. Such turns leave no text digests to match."""
 
 
 @dataclass(frozen=True)
 class KeptHistory:
-    """The history's side of the comparison."""
+    """The messages that the application keeps after the rewind."""
 
     turn: TextTurn | None
-    """Salted."""
+    """Digests of the last turn, already salted for comparison with the log."""
     answered: Counter[CallName]
     messages: Sequence[Message[Any]]
-    """From the one that has the bookmark, or all. Empty if the adapter does not give them."""
+    """Starts at the bookmarked message, if there is one. Empty if the adapter does not supply messages."""
     has_all_calls: bool = False
-    """Whether the framework has stored each message itself."""
+    """Whether the framework stored every message itself, so that no call was trimmed away."""
     bookmarked: int | None = None
-    """The number of entries that its bookmark has seen."""
 
     @property
     def spoken(self) -> list[Message[Any]]:
-        """The messages without instructions and notes."""
+        """The messages other than instructions and notices."""
         return [message for message in self.messages if message.kind in _SPOKEN]
 
     @property
     def ends_within_turn(self) -> bool:
-        """Whether it ends with a tool call or an answer, so that the turn's further calls come after it."""
+        """Whether the last message is a tool call or result. The turn's remaining calls are then undone."""
         if spoken := self.spoken:
             return bool(spoken[-1].calls) or spoken[-1].kind is MessageKind.ANSWER
         turn = self.turn
@@ -80,7 +82,7 @@ class KeptHistory:
 
 @dataclass(eq=False)
 class _LoggedTurn:
-    """One try of a turn, with the entries after `start` up to `end`. A stopped or killed one has no receipt."""
+    """One attempt of a turn, covering positions (start, end]. An interrupted attempt has no receipt."""
 
     start: int
     end: int
@@ -98,7 +100,7 @@ class _LoggedTurn:
 
 
 def end_of(history: KeptHistory, log: LoggedConversation) -> int | None:
-    """The number of entries that lie before the end of a history. None if that is unknown."""
+    """Return the position of the last ledger entry that the history covers, or None if it is unknown."""
     bookmarked = history.bookmarked or 0
     unseen = [call for call in log.calls if call.number > bookmarked]
     at_least = _last_shown(unseen, history.answered | _made_in(history.spoken), bookmarked)
@@ -107,12 +109,13 @@ def end_of(history: KeptHistory, log: LoggedConversation) -> int | None:
     if log.has_declared_turns:
         return at_least if history.has_all_calls else None
     ends = [max(end, at_least) for end in _possible_ends(history, log, at_least)]
+    # Several candidates are acceptable as long as they all retain the same effects.
     kept_counts = {bisect_right(log.standing, end) for end in ends}
     return max(ends) if len(kept_counts) == 1 else None
 
 
 def _needs_no_search(history: KeptHistory) -> bool:
-    """Rule 1. An empty history needs none either, nor that of an adapter which states only its answers."""
+    """Return True if the last reply has the bookmark, or if there are no messages or digests to search by."""
     if history.bookmarked is None:
         return history.turn is None and not history.messages
     later = [message.kind for message in history.messages[1:]]
@@ -121,7 +124,8 @@ def _needs_no_search(history: KeptHistory) -> bool:
 
 def _possible_ends(history: KeptHistory, log: LoggedConversation, at_least: int) -> list[int]:
     turns = [turn for turn in _turns_of(log) if turn.end >= at_least]
-    if history.turn is None and not history.spoken:  # instructions alone, which may hold a summary
+    # Only instructions remain. They may hold a summary, so any turn that started without a base could be next.
+    if history.turn is None and not history.spoken:
         without_base = [turn.start for turn in turns if not (turn.receipt and turn.receipt.base)]
         return without_base if log.receipts else [0]
 
@@ -138,23 +142,24 @@ def _possible_ends(history: KeptHistory, log: LoggedConversation, at_least: int)
     if history.ends_within_turn:
         return [_last_shown(turn.calls, _made_in(messages), turn.start) for turn in found]
     ends = [turn.end for turn in found]
-    if with_calls:  # further calls may be this turn's, or those of another try
+    # If the reply differs, the turn's other calls may belong to another attempt, so offer both positions.
+    if with_calls:
         ends += [_last_shown(turn.calls, asked, turn.start) for turn in found if turn.reply != shown.reply]
     return ends
 
 
-# ---- by texts -------------------------------------------------------------------------------------------------------
+# ---- matching by text ------------------------------------------------------------------------------------------------
 
 
 def _fitting_reply(turns: list[_LoggedTurn], shown: Exchange) -> list[_LoggedTurn]:
-    """A reply that is stored verbatim rules out the turns with another reply."""
+    """If some turn's reply matches exactly, exclude the turns that have a different one."""
     if not shown.reply or all(turn.reply != shown.reply for turn in turns):
         return turns
     return [turn for turn in turns if turn.reply == shown.reply or (not turn.reply and turn.key == shown.key)]
 
 
 def _found_by_texts(history: KeptHistory, fitting: list[_LoggedTurn], turns: list[_LoggedTurn]) -> list[_LoggedTurn]:
-    """Rule 3, with the later turns that the same texts could stand for."""
+    """Return the turns that match the history's key, plus later turns that a sliding window makes look the same."""
     if history.turn is None:
         return []
     shown = history.turn.last_shown
@@ -168,7 +173,7 @@ def _found_by_texts(history: KeptHistory, fitting: list[_LoggedTurn], turns: lis
 
 
 def _began_on(logged: _LoggedTurn | None, turn: TextTurn) -> bool:
-    """Whether the application has sent this history when it began a logged turn."""
+    """Return whether the logged turn was started with this history as its input."""
     if logged is None:
         return False
     if turn.is_unanswered and logged.key == turn.request.key:
@@ -179,21 +184,22 @@ def _began_on(logged: _LoggedTurn | None, turn: TextTurn) -> bool:
 
 
 def _is_one_chain(turns: Sequence[_LoggedTurn]) -> bool:
-    """Whether each turn began on all messages of the one before. Such an application sends no windows."""
+    """Return whether each turn started from the previous turn's full history, which rules out a sliding window."""
     return all(later.receipt and later.receipt.base == earlier.key for earlier, later in pairwise(turns))
 
 
 def _have_one_base(one: _LoggedTurn, other: _LoggedTurn) -> bool:
-    """Two such turns may be tries of one request, each with other retrieved text."""
+    """Return whether two turns could be attempts of one request that differ only in retrieved context."""
     return one.receipt is not None and other.receipt is not None and one.receipt.base == other.receipt.base
 
 
 def _ends_with_chat(history: KeptHistory, log: LoggedConversation, fitting: list[_LoggedTurn], at_least: int) -> bool:
-    """For a history that has calls up to `at_least`: whether its further turns have made none."""
+    """Return whether the log confirms that the history's turns after `lower_bound` made no calls."""
     turn = history.turn
     if not at_least or turn is None:
         return False
-    if not log.receipts:  # had they made a call, it would have their digest
+    # A call from one of those turns would carry the turn's key, and the caller found no such match.
+    if not log.receipts:
         keys = {None, turn.request.key, *(exchange.key for exchange in turn.answered)}
         is_reused = any(call.name in history.answered for call in log.calls if call.number > at_least)
         return not is_reused and all(call.turn_key in keys for call in log.calls if call.number <= at_least)
@@ -204,11 +210,11 @@ def _ends_with_chat(history: KeptHistory, log: LoggedConversation, fitting: list
     return bool(similar) and all(not logged.calls and logged.end < next_standing for logged in similar)
 
 
-# ---- by calls -------------------------------------------------------------------------------------------------------
+# ---- matching by tool call -------------------------------------------------------------------------------------------
 
 
 def _last_shown(calls: Iterable[LoggedCall], names: Counter[CallName], default: int) -> int:
-    """The newest entry that these names account for. Each takes the oldest call, so this is a lower bound."""
+    """Return the position of the last matching call. A reused id matches its oldest call, so this is a lower bound."""
     left = names.copy()
     shown = set()
     last = default
@@ -229,7 +235,7 @@ def _asked_in(messages: Iterable[Message[Any]]) -> Counter[CallName]:
 
 
 def _made_in(spoken: Sequence[Message[Any]]) -> Counter[CallName]:
-    """The calls that the history has gone past, with whatever answer. Those that wait at its end come after it."""
+    """Count the calls followed by a result or a later message. Calls still pending at the end are excluded."""
     made: Counter[CallName] = Counter()
     waiting: Counter[CallName] = Counter()
     for message in spoken:
@@ -243,13 +249,13 @@ def _made_in(spoken: Sequence[Message[Any]]) -> Counter[CallName]:
 
 
 def _last_exchange(spoken: Sequence[Message[Any]]) -> Sequence[Message[Any]]:
-    """The messages of `TextTurn.last_shown`."""
+    """Return the messages from the last user message on, not counting a trailing unanswered one as the start."""
     users = [at for at, message in enumerate(spoken[:-1]) if message.kind is MessageKind.USER]
     return spoken[max(users, default=0) :]
 
 
 def _turns_of(log: LoggedConversation) -> list[_LoggedTurn]:
-    """The turns that have left a receipt or a call, after an empty one for the conversation's beginning."""
+    """Group calls and receipts into turns. The first turn is an empty sentinel for the conversation's start."""
     receipts = sorted(log.receipts, key=lambda ended: ended[0])
     ends = [end for end, _ in receipts]
     calls_before: list[list[LoggedCall]] = [[] for _ in range(len(ends) + 1)]
@@ -263,6 +269,7 @@ def _turns_of(log: LoggedConversation) -> list[_LoggedTurn]:
             turns.append(_LoggedTurn(turns[-1].end, own[-1].number, key, own))
         if receipt is None:
             break
+        # If the last group of calls has the receipt's key, merge the two into one finished turn.
         own = list(turns.pop().calls) if calls and turns[-1].key == receipt.turn else []
         turns.append(_LoggedTurn(turns[-1].end, end, receipt.turn, own, receipt))
     for earlier, later in pairwise(turns):

@@ -1,4 +1,8 @@
-"""Reads the log for a rewind, and refuses a history that `placement` cannot place."""
+"""Find the point to rewind a conversation to, given the messages that the application keeps.
+
+A rewind undoes all calls after that point, as when a user edits a message. This module loads the conversation's ledger
+and its receipts (digests of finished turns); `placement` does the matching.
+"""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -23,7 +27,10 @@ _UNPLACED = (
 async def bookmark_at_end(
     reader: MissedCallsReader, conversation: str, bookmark: str | None, history: KeptHistory
 ) -> str | None:
-    """A bookmark of all entries before the end of a history. None if there is no entry. Raises UsageError."""
+    """Return a bookmark (ledger cursor) for the end of the history, or None if the ledger is empty.
+
+    Raises UsageError if the end cannot be determined.
+    """
     log = reader.calls.log
     ledger = log.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("a rewind")
@@ -48,7 +55,7 @@ async def bookmark_at_end(
 
 
 def _calls_of_models(entries: Iterable[Numbered[ConversationEntry]], agent: str) -> list[LoggedCall]:
-    """A replay enters its call again, and only the first entry counts."""
+    """Return the calls made on behalf of a model. Replays add duplicate entries, so keep only the first."""
     calls: dict[tuple[str, str], LoggedCall] = {}
     for numbered in entries:
         entry = numbered.entry

@@ -1,4 +1,9 @@
-"""Keeps the receipts of a conversation, and applies the rules of `text_turns` for one request to a model."""
+"""Read and write turn receipts, for applications that supply no turn ids.
+
+A `Receipt` records that a turn finished. It holds digests of the turn's messages and its last *bookmark*, a cursor into
+the conversation's ledger. Matching a history against the receipts recovers that bookmark even if the application stores
+only text. `text_turns` has the matching rules.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,7 +22,7 @@ _MOST_READ = 32
 
 
 class TextReceipts:
-    """The receipts of the latest turns. Neither they nor the history's `texts` are read before they are needed."""
+    """Receipt access for one model request. Both the receipts and the history's digests are loaded lazily."""
 
     def __init__(self, calls: CallLog, agent: str, conversation: str, texts: Callable[[], TextTurn | None]) -> None:
         self._ledger = calls.ledger(ledgers.receipts(agent, conversation))
@@ -38,7 +43,7 @@ class TextReceipts:
         return [numbered.entry for numbered in reversed(entries)]
 
     async def record_end(self, head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
-        """Append the turn's receipt. A turn before the first call needs one too, to differ from a summary."""
+        """Append the turn's receipt, even before the first call, so that the turn can be told from a summary."""
         texts = self._texts()
         if texts is None:
             return
@@ -50,10 +55,11 @@ class TextReceipts:
         await self._ledger.append(receipt)
 
     async def bookmark(self) -> str | None:
-        """The bookmark of the newest turn that the history shows as answered."""
+        """Return the bookmark of the latest turn that has a reply in the history."""
         texts = self._texts()
         if texts is None or not texts.answered:
             return None
+        # Fast path: the history usually ends with the latest finished turn.
         for newest in await self._newest_first(1):
             if text_turns.is_base_of(texts.without_older().salted(self._conversation), newest):
                 return newest.bookmark
@@ -62,7 +68,7 @@ class TextReceipts:
         return None if receipt is None else receipt.bookmark
 
     async def revoke_lost_turn(self, start: str | None) -> None:
-        """If the newest turn begins again, set its receipt back to the bookmark `start`."""
+        """If the latest finished turn is being retried, reset its receipt's bookmark to `start`."""
         if self._turn is None:
             return
         revoked = text_turns.revocation(self._turn, await self._newest_first(), start)
@@ -70,14 +76,13 @@ class TextReceipts:
             await self._ledger.append(revoked)
 
     async def entries_of_ended_turns(self, head: LedgerHead) -> int:
-        """The number of the conversation's entries at the last end of a turn."""
+        """Return how many entries the conversation's ledger had when the last turn finished."""
         if self._turn is None:
             return 0
         receipt = text_turns.last_ended(self._turn, await self._newest_first())
         return 0 if receipt is None else entries_before(receipt.end, head)
 
     def is_earlier(self, seen: Seen, ended: int, *, has_older_bookmark: bool) -> bool:
-        """Whether a call is of an earlier turn. `ended` is the result of `entries_of_ended_turns`."""
         return self._turn is None or text_turns.is_of_earlier_turn(
             seen.entry, self._turn, has_turn_ended=seen.number <= ended, has_older_bookmark=has_older_bookmark
         )
@@ -85,8 +90,9 @@ class TextReceipts:
     async def of_unended_turns(
         self, requests: list[Numbered[CallRequested]], head: LedgerHead
     ) -> list[Numbered[CallRequested]]:
-        """The requests whose turns are known to have left no receipt."""
+        """Return the requests whose turns are known to have no receipt."""
         recent = await self._newest_first()
         ends = {receipt.turn: entries_before(receipt.end, head) for receipt in reversed(recent) if receipt.bookmark}
+        # Requests before the oldest receipt read may have receipts beyond the limit, so exclude them.
         unread = entries_before(recent[-1].end, head) if len(recent) == _MOST_READ else 0
         return [one for one in requests if one.number > ends.get(one.entry.note.get("turn", ""), unread)]

@@ -1,18 +1,22 @@
-"""Infers the turns of a conversation from its texts, for programs that declare no ids. These are pure functions.
+"""Identify chat turns by digests of their text, for applications that supply no turn ids.
 
-A turn begins with a user message and ends with the model's final reply. Its end leaves a *receipt* in the log, with the
-bookmark of the last request. A turn is known by digests of its texts, because even a text-only history has them. An
-adapter writes the receipt before the application stores the turn, so only the history can confirm a receipt.
+A turn is a user message and everything up to the model's final reply. Its *key* is a digest of all user messages so
+far, and its *base* is the last answered exchange before it. After "Book seat 12", "Done", "Add a meal", the key covers
+both user messages and the base is the booking exchange.
 
-1. A history without a bookmark takes the one of the newest turn that it shows as answered. So the calls that an
-   application has dropped on purpose are not restored. If it keeps replies verbatim, another reply is no answer.
-2. A history that ends where a turn began may have lost that turn, even if it shows an equal message as answered.
-3. It has lost that turn if its last exchange is the turn before, and differs from that turn. If it then has the same
-   request, it is a retry, and the turn has not ended.
-4. A call belongs to the present turn only if it was made after the same user texts, and no turn has ended since.
-   For a replay of that turn the texts suffice. A replay has a bookmark from before the call, or the same message id.
+A finished turn leaves a `Receipt` in the log with these digests and a *bookmark*, a cursor past the calls that the
+model has seen. The receipt is written before the application saves the turn, so a crash can still lose the turn. A
+receipt is therefore trusted only if the history confirms it:
 
-Where no rule applies, a call is restored and marked as earlier. It is then neither hidden nor taken for a new answer.
+1. A history without a bookmark uses that of its latest answered turn, so calls that the application dropped on purpose
+   are not restored. If the history stores replies verbatim, the reply must match too.
+2. A history that ends at a turn's base may have lost that turn, even if it has an identical answered message.
+3. It has definitely lost the turn if its last exchange matches the preceding turn and differs from this one. Sending
+   the same request is then a retry, and the turn counts as unfinished.
+4. A call belongs to the current turn only if it has the same key and no turn has finished since. The key alone is
+   enough for a replay, which has a bookmark from before the call, or the same message id.
+
+If no rule applies, the call is restored as part of an earlier turn, so it is neither hidden nor mistaken for a new one.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -28,39 +32,38 @@ from epochfence.protocol.conventions.ledgers import Receipt
 
 
 class Exchange(NamedTuple):
-    """Digests of a user message and of the model's response. A digest is empty if the history lacks that part."""
+    """Digests of one user message and the model's response. A missing part has an empty digest."""
 
     key: str
-    """All user messages up to this one."""
+    """Covers all user messages up to and including this one; `text` covers only this one."""
     text: str
     reply: str = ""
     """The model's last text."""
     tool_call: str = ""
-    """The id of the last tool call that has an answer."""
+    """The id of the last tool call that has a result."""
     attachments: str = ""
-    """They count only where both sides have them, because an application may store a message without them."""
+    """Compared only if both sides have one, because applications may store messages without attachments."""
     message_id: str = ""
     """The framework's id of the user's message."""
 
 
 @dataclass(frozen=True)
 class TextTurn:
-    """The newest turn of a history. Only a `salted` turn may be stored, or compared with the log."""
+    """Digests of a history's current turn. Apply `with_salt` before storing them or comparing them with the log."""
 
     request: Exchange
     answered: Sequence[Exchange]
-    """The messages that the model has answered before this turn, oldest first."""
+    """The earlier exchanges that have a model reply, oldest first."""
     is_unanswered: bool
-    """Whether the model has said nothing since the request. Only then may calls be inserted before it."""
+    """Whether the model has yet to reply to `request`."""
     previous: Exchange | None = None
-    """The message before the request, answered or not."""
+    """The exchange before `request`, with or without a reply."""
 
     def with_reply(self, text: str) -> "TextTurn":
-        """This turn after the model's final reply."""
         return replace(self, request=self.request._replace(reply=_digest_if_any(text)))
 
     def salted(self, conversation: str) -> "TextTurn":
-        """This turn with short digests that match in no other conversation."""
+        """Return a copy with shortened digests that are specific to this conversation."""
 
         def salt(digest: str) -> str:
             return digest and _digest(f"{conversation}\n{digest}")[:8]
@@ -70,17 +73,17 @@ class TextTurn:
         return TextTurn(request, answered, self.is_unanswered, previous)
 
     def without_older(self) -> "TextTurn":
-        """This turn with only its `base` as answered, which is all that the log stores."""
+        """Drop the exchanges before `base`, which the log does not store."""
         return replace(self, answered=self.answered[-1:])
 
     def to_fields(self) -> dict[str, str]:
-        """The fields that name this turn in the entry of a call."""
+        """Return the fields that tag a call's ledger entry with this turn."""
         request = self.request
         fields = {"turn": request.key, "message": request.message_id, "attachments": request.attachments}
         return {name: digest for name, digest in fields.items() if digest}
 
     def receipt(self, bookmark: str | None) -> Receipt:
-        """The receipt for the end of this turn. `bookmark` is that of its last request."""
+        """Build the turn's receipt. `bookmark` comes from its last model request."""
         return Receipt(
             turn=self.request.key,
             text=self.request.text,
@@ -95,19 +98,18 @@ class TextTurn:
 
     @property
     def base(self) -> Exchange:
-        """The last exchange of the history on which this turn builds."""
         return self.answered[-1] if self.answered else Exchange("", "")
 
     @property
     def last_shown(self) -> Exchange:
-        """The last exchange that a rewind keeps. An unanswered request is about to be answered again."""
+        """The last exchange that a rewind keeps. An unanswered request is excluded, as it is about to be rerun."""
         if self.is_unanswered:
             return self.previous or self.base
         return self.request
 
 
 class _ExchangesOnDemand(Sequence[Exchange]):
-    """Digests an exchange when it is read. A turn without a fault reads only the newest ones."""
+    """Hashes exchanges on access. Normally only the most recent ones are read."""
 
     def __init__(self, starts: Sequence[int], exchange_at: Callable[[int], Exchange]) -> None:
         self._starts = starts
@@ -123,7 +125,7 @@ class _ExchangesOnDemand(Sequence[Exchange]):
 
 
 def text_turn_of(messages: Sequence[Message[Item]], content: ContentReader[Item]) -> TextTurn | None:
-    """The newest turn. None if no message is the user's."""
+    """Return the digests of the current turn, or None if there is no user message."""
     kinds = [message.kind for message in messages]
     starts = [at for at, kind in enumerate(kinds) if kind is MessageKind.USER]
     if not starts:
@@ -148,7 +150,8 @@ def text_turn_of(messages: Sequence[Message[Item]], content: ContentReader[Item]
         if MessageKind.MODEL in kinds[before:start]:
             answered.append(before)
         elif texts[before] == texts[start] and not differ(attached(before), attached(start)):
-            keys[start] = keys[before]  # to send an unanswered message again begins no new turn
+            # Resending an unanswered message does not start a new turn.
+            keys[start] = keys[before]
             continue
         previous = before
         keys[start] = _digest(keys[before] + texts[start])
@@ -161,7 +164,7 @@ def text_turn_of(messages: Sequence[Message[Item]], content: ContentReader[Item]
 
 
 def _response_in(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | None, str | None]:
-    """The model's last message, and the id of the last call that has an answer."""
+    """Return the model's last message and the tool_call_id of the last result."""
     reply = None
     tool_call_id = None
     for message in messages:
@@ -173,7 +176,10 @@ def _response_in(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | Non
 
 
 def receipt_for(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | None:
-    """Rules 1 and 2: the receipt whose bookmark the history may take. A window matches only by a message's text."""
+    """Return the receipt whose bookmark the history may use (rules 1 and 2).
+
+    A sliding window changes the keys, so fall back to matching by message id and then by message text.
+    """
     replies = {receipt.reply for receipt in newest_first if receipt.reply}
     is_verbatim = any(exchange.reply in replies for exchange in turn.answered)
     for exchange in reversed(turn.answered):
@@ -190,19 +196,19 @@ def receipt_for(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | No
 
 
 def is_base_of(turn: TextTurn, newest: Receipt) -> bool:
-    """Whether the history ends with the newest turn, so that rule 1 needs no older receipt."""
+    """Return whether the turn's base matches the newest receipt, so that older receipts need not be read."""
     return bool(newest.reply) and newest.reply == turn.base.reply and receipt_for(turn, [newest]) is newest
 
 
 def revocation(turn: TextTurn, newest_first: Sequence[Receipt], bookmark: str | None) -> Receipt | None:
-    """Rule 2: if the newest turn begins again, a receipt that sets it back to the history's `bookmark`."""
+    """If the newest turn is being retried, return its receipt reset to the history's `bookmark` (rule 2)."""
     if newest_first and newest_first[0].turn == turn.request.key and newest_first[0].bookmark != bookmark:
         return replace(newest_first[0], bookmark=bookmark)
     return None
 
 
 def last_ended(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | None:
-    """Rule 3: the receipt of the newest turn that has ended, apart from lost tries of the present one."""
+    """Return the newest receipt that is not from a lost attempt of the current turn (rule 3)."""
     lost = _number_of_lost_turns(turn.base, newest_first)
     for number, receipt in enumerate(newest_first):
         if number == lost or receipt.turn != turn.request.key:
@@ -211,18 +217,19 @@ def last_ended(turn: TextTurn, newest_first: Sequence[Receipt]) -> Receipt | Non
 
 
 def _number_of_lost_turns(shown: Exchange, newest_first: Sequence[Receipt]) -> int:
-    """How many of the newest receipts a history evidently lacks, whose last exchange is `shown`."""
+    """Count the most recent turns that are provably missing from a history ending in `last_exchange`."""
     for number, receipt in enumerate(newest_first):
         if number and all(_is_shown_instead(shown, receipt, later) for later in newest_first[:number]):
             return number
         began_here = (receipt.base, receipt.base_reply) == (shown.key, shown.reply)
-        if not began_here or not receipt.reply:  # a turn without a text may be left out on purpose
+        # The application may have deliberately omitted a turn that has no reply text.
+        if not began_here or not receipt.reply:
             break
     return 0
 
 
 def _is_shown_instead(shown: Exchange, earlier: Receipt, later: Receipt) -> bool:
-    """Whether an exchange is the `earlier` turn, and has a part by which it cannot be the `later` one."""
+    """Return whether the exchange matches `earlier`, and at least one digest rules out `later`."""
     parts = [
         (shown.text, earlier.text, later.text),
         (shown.reply, earlier.reply, later.reply),
@@ -235,7 +242,7 @@ def _is_shown_instead(shown: Exchange, earlier: Receipt, later: Receipt) -> bool
 def is_of_earlier_turn(
     entry: Mapping[str, Any], turn: TextTurn, *, has_turn_ended: bool, has_older_bookmark: bool
 ) -> bool:
-    """Rule 4, for the entry of a call. An entry without a turn counts as earlier."""
+    """Apply rule 4 to a call's ledger entry. An entry without a turn key counts as earlier."""
     if entry.get("turn") != turn.request.key or differ(entry.get("attachments", ""), turn.request.attachments):
         return True
     has_same_id = entry.get("message") == turn.request.message_id
@@ -243,7 +250,6 @@ def is_of_earlier_turn(
 
 
 def differ(one: str, other: str) -> bool:
-    """Whether two digests are both known, and not equal."""
     return bool(one and other) and one != other
 
 
@@ -252,5 +258,5 @@ def _digest(text: str) -> str:
 
 
 def _digest_if_any(text: object) -> str:
-    """Empty for a missing text. A message that only calls tools may have None as its text."""
+    """Return "" for blank text, or for the None that a message with only tool calls may have."""
     return _digest(text.strip()) if isinstance(text, str) and text.strip() else ""

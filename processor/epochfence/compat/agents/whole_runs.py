@@ -1,6 +1,10 @@
-"""`Fence.run`: a fence around a framework's whole handling of a tool, whose answer is stored too.
+"""`Fence.run`, the adapter interface of 0.2.0.
 
-Adapters that were written for version 0.2.0 use it. `Fence.around` fences the function alone.
+The current `Fence.around` fences only the tool's function. `Fence.run` fences the framework's entire handling of the
+call (`execute`), including validation and hooks. So the log stores both the function's return value ("returned") and
+the framework's response ("answer").
+
+`asks` lists *interrupt* types, which a tool raises or returns to request user input before it has any effect.
 """
 
 import asyncio
@@ -35,17 +39,18 @@ log = Log()
 
 
 class AnsweredWithError(Exception):
-    """The tool's function has returned, but its framework answers that the tool failed."""
+    """The tool's function returned normally, but its framework reported a failure."""
 
 
 class StartedTwiceError(UsageError):
-    """Code between the fence and the tool has called the tool's function a second time."""
+    """Middleware between the fence and the tool called the tool's function a second time."""
 
 
 class Execution:
-    """One run of a tool by its framework. The function may start once, and the outcome depends on what it did.
+    """Tracks the tool's function while the framework handles one call, and derives the outcome from what it did.
 
-    `call` is None if the tool's key cannot be made. Then the function cannot start.
+    The function may start only once unless it is idempotent. It may not start at all if `call` is None, which means
+    that no key could be derived from the arguments.
     """
 
     def __init__(self, tool: FencedTool, call: FencedCall | None, asks: tuple[type, ...]) -> None:
@@ -55,14 +60,14 @@ class Execution:
         self._running: RunningCall | None = None
         self._in_doubt = self._is_closed = False
         self._functions: list[futures.Future[None]] = []
-        """One future for each start of the function. It is done when the function has ended."""
+        """One future per invocation of the function, resolved when it exits."""
         self._starting = Lock()
         self.returned: Any = NOT_SAID
         self.error: BaseException | None = None
-        """The error of the function, or else the error of its framework."""
+        """The function's exception, or else the framework's."""
 
     def body(self, execute: Callable[[], Any]) -> Callable[[RunningCall], Any]:
-        """The body of the call. It waits for a function that the framework has left running."""
+        """Wrap `execute` for the call runtime. The wrapper waits for a function that the framework left running."""
 
         async def awaited(running: RunningCall) -> Any:
             with self._by_framework(running):
@@ -99,7 +104,7 @@ class Execution:
 
     @contextmanager
     def refused(self) -> Iterator[None]:
-        """Let the framework refuse the arguments of a call without a key. The model knows the framework's words."""
+        """Let the framework reject arguments that yield no key, so the model gets its usual validation message."""
         try:
             with self._by_framework(None):
                 yield
@@ -110,7 +115,7 @@ class Execution:
 
     @contextmanager
     def started(self) -> Iterator[None]:
-        """Around the function itself. Raises UsageError if it may not start."""
+        """Wrap the tool's function itself. Raises UsageError if it may not start."""
         if self._running is None or self._call is None:
             raise UsageError(f"{self.tool.name}: its key= cannot make a key from these arguments")
         ended = self._allow_start(self._running.call_id)
@@ -145,13 +150,13 @@ class Execution:
         raise StartedTwiceError(f"{name} was started already: put retries outside of the fence")
 
     def _close(self) -> "list[futures.Future[None]]":
-        """End the run, and return the functions that the framework has started. Later starts are refused."""
+        """Reject further invocations, and return those already started."""
         with self._starting:
             self._is_closed = True
         return self._functions
 
     async def _function_has_ended(self) -> None:
-        """An outcome from before the function's end would miss its effect. So this wait cannot be cancelled."""
+        """Defer cancellation until the function exits. An outcome recorded earlier could miss its effect."""
         cancelled = False
         for function in self._close():
             while not function.done():
@@ -163,13 +168,13 @@ class Execution:
             raise asyncio.CancelledError
 
     def keep(self, returned: Any) -> Any:
-        """Keep the function's result, unless it is a question."""
+        """Record the function's return value unless it is an interrupt, and pass it through."""
         if not isinstance(returned, self._asks):
             self.returned = returned
         return returned
 
     def _payload(self, said: Any) -> dict[str, Any]:
-        """The payload for the log, from the framework's answer. Raises an error if the run was not a success."""
+        """Build the payload to log from the framework's response, or raise if the call did not succeed."""
         if isinstance(said, ErrorAnswer):
             if self.returned is not NOT_SAID:
                 self.error = AnsweredWithError(str(said.answer))
@@ -192,7 +197,7 @@ class Execution:
         raise self._failure(self.error)
 
     def _failure(self, error: BaseException) -> BaseException:
-        """The error for the core. An error that the framework adds proves nothing about the effect."""
+        """Choose the error to report. Prefer the function's, as the framework's says nothing about the effect."""
         if self.error is None or isinstance(error, self._asks):
             self.error = error
         if self._in_doubt or self.returned is not NOT_SAID:
@@ -204,7 +209,7 @@ class Execution:
         return self._call.refusal_for(self.error)
 
     def answer(self, ended: Ended) -> Any:
-        """The framework's answer. Raises the tool's question, or NotDone."""
+        """Return the framework's stored response, or raise the tool's interrupt or NotDone."""
         assert self._call is not None
         self._call.warn_of_conflict()
         said = read(ended.outcome.payload) if isinstance(ended.outcome, Committed | Failed) else {}
@@ -219,7 +224,7 @@ class Execution:
 
 
 PENDING_EXECUTION: ContextVar[Execution | None] = ContextVar("epochfence_on_its_way", default=None)
-"""The run whose framework is about to call the tool's function."""
+"""Tells the `@fenced` wrapper that the call is already fenced by this execution."""
 
 
 class WholeRuns(ABC):
@@ -229,10 +234,10 @@ class WholeRuns(ABC):
 
     @abstractmethod
     def _call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
-        """A call of a tool at the present site."""
+        """Create a call at the current call site."""
 
     def unfenced_tool(self, identity: Callable[[], CallIdentity]) -> AbstractContextManager[None]:
-        """A block around a framework's tool that is not fenced. Each fenced function in it is a call of its own."""
+        """Return a context manager for running an unfenced tool. Each fenced function inside is a separate call."""
         return call_sites.at(call_sites.of_model_call(cast(FenceInterface, self), ModelCall(identity, "")))
 
     async def run(
@@ -245,7 +250,7 @@ class WholeRuns(ABC):
         asks: tuple[type, ...] = (),
         undo_if_cancelled: bool = False,
     ) -> Any:
-        """Run `execute` at most once for the call, and return its answer as JSON. The rest is as in `around`."""
+        """Run `execute` at most once for the call, and return its result as JSON. See `around` for the options."""
         with self._whole(tool, arguments, identity, asks, undo_if_cancelled):
             return await self._run_whole(tool, arguments, execute, asks)
 
@@ -259,22 +264,22 @@ class WholeRuns(ABC):
         asks: tuple[type, ...] = (),
         undo_if_cancelled: bool = False,
     ) -> Any:
-        """`run` for a thread."""
+        """Blocking version of `run`."""
         with self._whole(tool, arguments, identity, asks, undo_if_cancelled):
             return self._run_whole_blocking(tool, arguments, execute, asks)
 
     async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
-        """`run` for a call in the present step. Raises the errors that the tool declares."""
+        """Like `run`, for a call in the current step. Raises the tool's declared errors directly."""
         with _declared_errors(tool):
             return await self._run_whole(tool, arguments, execute, ())
 
     def call_blocking(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
-        """`call` for a thread."""
+        """Blocking version of `call`."""
         with _declared_errors(tool):
             return self._run_whole_blocking(tool, arguments, execute, ())
 
     def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
-        """A future that is done when the call's cancellation is in the log, or None if none is on its way."""
+        """Return a future that resolves once the call's cancellation is logged, or None if none is pending."""
         run = self._core.calls.unfinished.runs.get(call_id)
         if run is None or (cancelling := run.cancelling) is None or cancelling.done():
             return None
