@@ -78,7 +78,7 @@ def export(
 
 
 def _summary(directory: Path, manifest: Manifest) -> Iterator[str]:
-    """The size of the export, and the last hashes of each partition."""
+    """Yield the export's totals, then the head of each partition's hash chain."""
     records = dict.fromkeys(("decisions", "tool-calls", "timeouts", "results", "compensations"), 0)
     for file in manifest.files:
         if file.topic in records:
@@ -105,7 +105,7 @@ def _summary(directory: Path, manifest: Manifest) -> Iterator[str]:
 
 @contextmanager
 def _progress() -> Iterator[Callable[[int, str, int], None]]:
-    """Show the progress on a terminal. Do nothing elsewhere."""
+    """Yield a (partition, topic, record count) callback that shows progress only on a terminal."""
     console = Console(stderr=True)
     if not console.is_terminal:
         yield lambda partition, topic, records: None

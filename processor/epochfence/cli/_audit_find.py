@@ -1,4 +1,7 @@
-"""`epochfence audit find` and `audit conversation`: from an order's number to its calls."""
+"""`epochfence audit find` and `audit conversation`: search for calls by text or by conversation id.
+
+Both print one summary (`Story`) per call on standard output, and totals and warnings on standard error.
+"""
 
 from collections import Counter
 from typing import Annotated
@@ -111,6 +114,7 @@ def conversation(
 
 
 def _end(archive: Archive, within: TimeRange, stories: list[Story], nothing: str, hint: str = "") -> None:
+    """Warn if part of the log is missing, then count the calls by state. Raises EpochfenceError if there are none."""
     lacks = lacking(archive, archive.partitions, within)
     if lacks:
         notify(f"only a part of the log was searched: {'; '.join(lacks)}")

@@ -1,4 +1,8 @@
-"""`epochfence audit rejected`: lists the inputs of misconfigured senders. Other subcommands of `audit` warn of them."""
+"""`epochfence audit rejected`: lists events that were rejected because their sender is misconfigured.
+
+A rejected successful result matters most: the tool had a side effect that the call's outcome does not reflect.
+`EffectState.MAY_STAND` means that no undo has started since. Other `audit` subcommands use the warnings defined here.
+"""
 
 import json
 from collections.abc import Collection
@@ -19,6 +23,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.wire.jsonl import to_json
 
 _OFFSETS_FOR_A_WARNING = 5_000
+"""How many of each partition's newest offsets to scan for a warning."""
 
 
 def register(audit: typer.Typer) -> None:
@@ -69,8 +74,9 @@ def rejected(
 
 
 def warn_of_rejected_successes(archive: Archive, options: str, call_ids: Collection[str] | None = None) -> None:
-    """Name recently rejected successes on standard error, because the outcome of their calls may be wrong."""
-    with suppress(LogError, UsageError):  # the subcommand itself reports damage and newer rules
+    """Warn about recently rejected successful results, since the outcomes shown for their calls may be wrong."""
+    # The calling subcommand reports a corrupt log or an unsupported rules version itself.
+    with suppress(LogError, UsageError):
         found = read_rejections(archive, newest_of(ranges_in(archive), _OFFSETS_FOR_A_WARNING), call_ids)
         for state, warning in found.warnings(options):
             if state is EffectState.MAY_STAND:
@@ -78,7 +84,7 @@ def warn_of_rejected_successes(archive: Archive, options: str, call_ids: Collect
 
 
 def warn_of_stray_records(archive: Archive) -> None:
-    """Name the extra partitions with records on standard error."""
+    """Warn about records in partitions beyond the log's pinned partition count."""
     places = ", ".join(f"{stray.topic}[{stray.partition}]" for stray in strays_of(archive))
     if places:
         notify(

@@ -1,4 +1,4 @@
-"""`epochfence audit report`: prints an incident report about a range of the log."""
+"""`epochfence audit report`: prints an incident report for a time range, as text, JSON or HTML."""
 
 import json
 from pathlib import Path
@@ -104,7 +104,11 @@ def report(
 
 
 def _rejections(archive: Archive, made: Report, within: TimeRange) -> Rejections:
-    """The inputs of misconfigured senders. Decisions are read again only if the report has counted some."""
+    """Read the events rejected because of misconfigured senders.
+
+    Decisions are re-read only if the report counted such rejections. Stray records, which are in partitions beyond the
+    log's pinned count, are always read.
+    """
     has_faults = any(reason in SENDER_FAULTS for _, reason in made.decided)
     if not has_faults and not strays_of(archive):
         return Rejections()
@@ -114,7 +118,6 @@ def _rejections(archive: Archive, made: Report, within: TimeRange) -> Rejections
 
 
 def _chosen(archive: Archive, partition: int | None) -> list[int]:
-    """The partition of --partition, or all partitions. Raises UsageError if the archive does not have it."""
     if partition is None:
         return list(archive.partitions)
     if partition not in archive.partitions:

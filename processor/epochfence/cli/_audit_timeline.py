@@ -1,4 +1,4 @@
-"""`epochfence audit timeline`: prints the events of a call."""
+"""`epochfence audit timeline`: prints one call's history as text, JSON, Mermaid or HTML."""
 
 import json
 from pathlib import Path

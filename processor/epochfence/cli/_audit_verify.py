@@ -1,4 +1,8 @@
-"""`epochfence audit verify`: checks that the log is complete and unchanged."""
+"""`epochfence audit verify`: checks that the log is complete and unaltered.
+
+`audit.verify.prove` replays the log and returns a `Proof`, which this module prints and maps to an exit code. A finding
+is either a contradiction within the log, or a protocol violation by a client.
+"""
 
 import json
 from collections.abc import Callable, Iterator
@@ -71,8 +75,7 @@ def verify(
 
 
 def report(proof: Proof, as_json: bool) -> None:
-    """Print the proof. Raises LogError with the first contradiction, and EpochfenceError if a part could not be
-    verified."""
+    """Print the result. Raises LogError for a contradiction, and EpochfenceError for client faults or gaps."""
     lines = Lines()
     if as_json:
         lines.json(json.dumps(proof.to_json(), ensure_ascii=False).encode() + b"\n")
@@ -107,7 +110,6 @@ def _first(finding: Finding) -> str:
 
 
 def summary(proof: Proof) -> Iterator[str]:
-    """The proof as lines of text."""
     counts = proof.counts
     yield (
         f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "
@@ -148,7 +150,7 @@ def summary(proof: Proof) -> Iterator[str]:
 
 @contextmanager
 def _progress(partitions: int) -> Iterator[Callable[[int, int, int], None]]:
-    """Show a progress bar on a terminal. Do nothing elsewhere."""
+    """Yield a (partition, done, total) callback that draws a progress bar only on a terminal."""
     console = Console(stderr=True)
     if not console.is_terminal:
         yield lambda partition, done, total: None

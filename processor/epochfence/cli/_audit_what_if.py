@@ -1,4 +1,8 @@
-"""`epochfence audit what-if`: decides the events again with one change, and compares the results."""
+"""`epochfence audit what-if`: replays the log with one change and prints the differences.
+
+"Logged" values are what the processor actually decided, and "computed" values come from the replay. --last-writer
+replays without epochs to count ghost writes: late results that would have overwritten an undo.
+"""
 
 import json
 from collections.abc import Iterator
@@ -118,7 +122,6 @@ def _show(result: WhatIf | LastWriterWins, as_json: bool) -> None:
 
 
 def _symbol(kind: type[Symbol], option: str, text: str | None) -> Symbol | None:
-    """The symbol of an enum. Raises UsageError if there is none."""
     allowed = [symbol for symbol in kind if symbol != "UNRECOGNIZED"]
     if text is None:
         return None
@@ -135,7 +138,7 @@ _ID_CELLS = 40
 
 
 def what_if_parts(result: WhatIf) -> Iterator[Table | str]:
-    """The totals, the differences of each call, and the limits of the comparison."""
+    """Yield the totals, each call's differences, and a caveat on what a replay cannot show."""
     yield from _wrapped(f"{result.prefix}*: what if {result.change.words()}?")
     left_out = ""
     if result.not_folded:
@@ -158,7 +161,6 @@ def what_if_parts(result: WhatIf) -> Iterator[Table | str]:
 
 
 def last_writer_parts(result: LastWriterWins) -> Iterator[Table | str]:
-    """The ghost writes of each call."""
     yield from _wrapped(f"{result.prefix}*: what if the last writer wins?")
     yield from _wrapped(
         f"{result.decisions:,} decisions of {result.calls:,} calls; ghost writes: {result.ghost_writes:,} "
@@ -258,5 +260,4 @@ def _wrapped(text: str) -> list[str]:
 
 
 def _labelled(label: str, text: str) -> list[str]:
-    """A label, and the text in the column behind it."""
     return wrap(text, room(), initial_indent=f"       {label:<9}", subsequent_indent=" " * 16)

@@ -1,4 +1,8 @@
-"""The options that choose what a subcommand reads: a log or an export, and a range of time."""
+"""Shared handling of the options that select a log (or an export of one) and a time range.
+
+The `open_*` functions return an `Archive`, the read-only interface to any log: Kafka, a SQLite file or an export. The
+`format_*` functions turn the selection back into options, for the follow-up commands that subcommands suggest.
+"""
 
 import logging
 import os
@@ -44,7 +48,7 @@ Until = Annotated[str | None, typer.Option(metavar="TIME", help="End of the rang
 
 
 def time_range(since: str | None, until: str | None) -> TimeRange:
-    """The range of --since and --until. Raises UsageError if it is not valid."""
+    """Parse --since and --until. Raises UsageError if the range is invalid."""
     return TimeRange(_time_ms("--since", since), _time_ms("--until", until)).checked()
 
 
@@ -58,7 +62,10 @@ def _time_ms(option: str, text: str | None) -> int | None:
 
 
 def log_options(bootstrap_servers: str | None, prefix: str | None) -> str:
-    """The options that let a printed command use the same log. --config and --log reach a subcommand as variables."""
+    """Return this invocation's log options, so that a suggested command uses the same log.
+
+    --config and --log are read from the environment, where `cli.main` puts them.
+    """
     log_file = None
     if bootstrap_servers is None:
         log_file = os.environ.get("EPOCHFENCE_LOG") or None
@@ -72,7 +79,7 @@ def log_options(bootstrap_servers: str | None, prefix: str | None) -> str:
 
 
 def log_options_for_any_folder(bootstrap_servers: str | None, prefix: str | None) -> str:
-    """The options that name the log in any shell and folder, for example for the reader of an alert."""
+    """Return options that select this log from any shell and directory, such as for a command in an alert."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     config = at_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
     address = find_log(settings)
@@ -80,7 +87,8 @@ def log_options_for_any_folder(bootstrap_servers: str | None, prefix: str | None
     if not config.is_file():
         return place
     is_overruled = bootstrap_servers or prefix or any(map(os.environ.get, _VARIABLES_OF_THE_PLACE))
-    needs_place = is_overruled or is_file(address)  # a relative path in the config depends on the folder
+    # The config may give a file log as a path relative to the working directory.
+    needs_place = is_overruled or is_file(address)
     config_option = f"--config {shell_word(str(config.absolute()))}"
     if needs_place:
         return f"{config_option} {place}"
@@ -88,7 +96,7 @@ def log_options_for_any_folder(bootstrap_servers: str | None, prefix: str | None
 
 
 def require_tool(name: str, seen: Collection[str], bootstrap_servers: str | None, prefix: str | None) -> None:
-    """Raise UsageError, with the nearest names, if neither the tools `seen` nor those in the log have this name."""
+    """Raise UsageError with close matches unless the tool is in `known_tools` or appears in the log."""
     if any(is_named(tool, name) for tool in seen):
         return
     with suppress(AccessError):
@@ -97,7 +105,7 @@ def require_tool(name: str, seen: Collection[str], bootstrap_servers: str | None
 
 
 def open_archive(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> Archive:
-    """Open the topics of the settings and options, or the files in a directory."""
+    """Open the export in `from_dir` if given, otherwise the live log."""
     if from_dir is not None:
         if bootstrap_servers is not None or prefix is not None:
             raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
@@ -106,24 +114,25 @@ def open_archive(bootstrap_servers: str | None, prefix: str | None, from_dir: Pa
 
 
 def open_cluster(bootstrap_servers: str | None, prefix: str | None) -> Archive:
-    """Open the topics of the settings and options."""
+    """Open the configured Kafka or file log, including any archived records."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     if is_file(address):
         configure_logs_later(logging.INFO, None)
     else:
-        configure_logs()  # librdkafka logs by itself
+        # librdkafka emits its own log messages, so setup cannot be deferred.
+        configure_logs()
     return with_its_archive(archive_of(settings, address))
 
 
 def without_undo(records: Iterable[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
-    """The tools of these calls that have no undo, as far as the log may be read."""
+    """Return the tools of these calls that have no undo, or an empty set if the log is unreadable."""
     calls = [(record.tool, record.call_id, record.opened_at_ms) for record in records]
     return without_undo_at(calls, bootstrap_servers, prefix)
 
 
 def without_undo_at(calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
-    """The tools without an undo among these calls, each given as (tool, call_id, a time in its life)."""
+    """Like `fetch_tools_without_undo`, for (tool, call_id, any timestamp in the call's lifetime) tuples."""
     try:
         return tools_without_undo(open_cluster(bootstrap_servers, prefix), calls)
     except EpochfenceError:

@@ -1,4 +1,4 @@
-"""Options that several subcommands have, each with one definition and one help text."""
+"""Typer option definitions shared by several subcommands."""
 
 from typing import Annotated
 

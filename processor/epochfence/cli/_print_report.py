@@ -1,4 +1,7 @@
-"""Prints the sections of an incident report on a terminal. `audit/render/report_sections.py` has their content."""
+"""Terminal rendering for `epochfence audit report`.
+
+The content comes from `audit/render/report_sections.py`, which also feeds the HTML report.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -31,9 +34,10 @@ Part = Table | Text | str
 
 
 def report_parts(report: Report, source: str = "", log: str = "", *, calls: bool = False) -> Iterator[Part]:
-    """The tables and lines in the order to print. Texts of senders are printable.
+    """Yield the report's tables and lines in print order, with untrusted text escaped.
 
-    `source` and `log` are the options of the commands that read and that resolve. `calls`: with lists of single calls.
+    Suggested `audit` commands get `source_options`, which may select an export. Suggested `resolve` commands get
+    `live_options`. `list_calls` adds the tables of individual calls.
     """
     sections = report_sections(report, _CALLS, log)
     yield from _may_stand(sections)
@@ -112,6 +116,7 @@ def _figures(figures: Iterable[Figure]) -> Table:
 
 def _over_time(over_time: Buckets) -> Iterator[str]:
     buckets = list(over_time)
+    # Merge adjacent buckets until the sparkline fits. -(-a // b) is ceiling division.
     together = -(-len(buckets) // max(1, room() - _BESIDE_A_SPARKLINE))
     yield f"from {moment(buckets[0].start_ms)}, {duration_words(together * over_time.width_ms)} for each column:"
     for name, verdicts in (("decisions", set(Verdict)), ("fences", {Verdict.FENCE}), ("rejections", {Verdict.REJECT})):
@@ -123,6 +128,7 @@ def _over_time(over_time: Buckets) -> Iterator[str]:
 def _sparkline(counts: Sequence[int]) -> str:
     highest = max(*counts, 1)
     steps = len(_STEPS) - 1
+    # Round up, so that any non-zero count is visible.
     return "".join(_STEPS[-(-count * steps // highest)] for count in counts)
 
 

@@ -1,4 +1,4 @@
-"""Prints the stories of calls, for `audit find`, `audit conversation` and `audit timeline`."""
+"""Terminal rendering of call summaries (`Story`) for `audit find`, `audit conversation` and `audit timeline`."""
 
 import json
 import sys
@@ -36,7 +36,7 @@ def print_stories(stories: Iterable[Story], log_options: str, *, as_json: bool, 
 
 
 def fact_lines(story: Story, *, conversation: bool = True, whole: bool = False) -> Iterator[Text]:
-    """The conversation, labels, arguments and answer. `whole`: longer bodies, the tool and the key too."""
+    """Yield the conversation, labels, arguments and result. `detailed` adds the tool and key, and truncates less."""
     cells = _WHOLE_CELLS if whole else _LISTED_CELLS
     for name, value, kind in story_fields(story, whole=whole, conversation=conversation):
         text = cropped(as_text(value)[: cells + 1], cells) if kind is FieldKind.BODY else value
@@ -45,14 +45,13 @@ def fact_lines(story: Story, *, conversation: bool = True, whole: bool = False) 
 
 
 def step_lines(story: Story) -> Iterator[Text]:
-    """The commands among which a user chooses."""
     for step in next_steps(story):
         yield Text(f"  {step.when}:")
         yield to_copy(f"    {step.command}")
 
 
 def _fact(name: str, text: str) -> Text:
-    """Users copy these values, so one moves below its name if that keeps the terminal from wrapping it."""
+    """Render a label and its value. Users copy values, so the value gets its own line if that avoids wrapping."""
     beside = f"  {name:<{_NAME_CELLS}}{printable(text)}"
     below = f"    {printable(text)}"
     if sys.stdout.isatty() and cell_len(below) <= get_terminal_size().columns < cell_len(beside):

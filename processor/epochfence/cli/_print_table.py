@@ -1,4 +1,9 @@
-"""Prints records of the epoch table, for `table` and `resolve`."""
+"""Terminal and JSON rendering of the epoch table, for `epochfence table` and `resolve`.
+
+The epoch table holds the current `CallRecord` of each call. A successful call is rolled back by a separate undo call,
+so its outcome also depends on `undos`, the states of those undo calls by id. An *unsettled* call may have a late side
+effect that still needs undoing.
+"""
 
 import json
 from collections import Counter
@@ -35,22 +40,22 @@ _COMMITTED = 18
 _ALARM = 9
 
 _MEASURED = 100
-"""The first calls, whose ids give their column its width."""
+"""How many call ids to measure when sizing the id column."""
 
 
 def call_json(call: CallInTable, undos: Undos | None = None) -> bytes:
-    """A call's record as a line of JSON."""
     values = {"type": "call_record", "partition": call.partition, **to_json(call.record)}
     values["outcome"] = outcome_of(call.record, undos)
     return json.dumps(values, ensure_ascii=False).encode() + b"\n"
 
 
 def print_table(lines: Lines, partitions: Iterable[TablePartition], as_json: bool, undos: Undos) -> None:
-    """Print a line for each wanted call. Without `as_json`, a header and the totals too."""
+    """Print one line per selected call. Text output also has a header, and totals that include unselected calls."""
     standings: Counter[Standing] = Counter()
     stands_at: list[str] = []
     for partition in partitions:
-        if not as_json and not stands_at:  # only after the cluster has answered
+        # Delay the header until the first partition has loaded, so that a connection error prints none.
+        if not as_json and not stands_at:
             lines.make_room_for(record.call_id for record in islice(partition.calls(), _MEASURED))
             lines.row(header())
         for record in partition.calls():
@@ -68,6 +73,7 @@ def print_table(lines: Lines, partitions: Iterable[TablePartition], as_json: boo
 
 
 def _stands_at(partition: TablePartition) -> str:
+    """Return the partition's checkpoint sequence number as text, and warn if its table is being rebuilt."""
     if partition.checkpoint is not None:
         return f"{partition.number}: {partition.checkpoint.seq}"
     if partition.has_calls:
@@ -80,7 +86,6 @@ def _stands_at(partition: TablePartition) -> str:
 
 
 def summary(standings: Counter[Standing], stands_at: list[str]) -> list[str]:
-    """The last lines: totals of the whole table."""
     by_status = {status: sum(n for s, n in standings.items() if s.status is status) for status in STATUSES}
     unsettled = sum(n for standing, n in standings.items() if standing.unsettled)
     total = standings.total()
@@ -92,7 +97,6 @@ def summary(standings: Counter[Standing], stands_at: list[str]) -> list[str]:
 
 
 def header() -> list[Cell]:
-    """The names of the columns of `call_cells`."""
     return [
         Cell("P", _PARTITION, "bold", right=True),
         Cell("SEQ", _SEQ, "bold", right=True),
@@ -106,7 +110,6 @@ def header() -> list[Cell]:
 
 
 def call_cells(call: CallInTable, undos: Undos | None = None) -> list[Cell]:
-    """The columns of a call's line."""
     record = call.record
     state = outcome_of(record, undos)
     return [
@@ -128,12 +131,15 @@ def _committed(record: CallRecord) -> str:
 
 
 def _alarm(record: CallRecord) -> str:
+    """Return the reason why an unwanted side effect may remain, or an empty string."""
     if record.unsettled:
         return "UNSETTLED"
     if record.status is Status.ESCALATED:
         return "ESCALATED"
     if record.may_stand:
+        # A late effect was reported, but not undone.
         return "REPORTED"
+    # A flagged effect cannot be undone, because rules version 1 dropped the call's arguments.
     return "FLAGGED" if record.has_flagged_effect else ""
 
 
@@ -142,7 +148,7 @@ _NAME_CELLS = 22
 
 
 def print_call(lines: Lines, call: CallInTable, undos: Undos) -> None:
-    """Print each field of a call's record in a line of its own."""
+    """Print a call's record, one field per line."""
     state = outcome_of(call.record, undos)
     lines.row(_field("outcome", state, STATE_STYLES[state]))
     lines.row(_field("partition", str(call.partition)))

@@ -1,4 +1,8 @@
-"""Prints the sections of a timeline on a terminal. `audit/render/timeline_sections.py` has their content."""
+"""Terminal rendering for `epochfence audit timeline`.
+
+A `Timeline` is a call's history, in which each *moment* pairs an event with the processor's decision on it. The content
+comes from `audit/render/timeline_sections.py`, which also feeds the HTML page.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -18,11 +22,11 @@ from epochfence.text.printable import printable
 _LABEL = 12
 _FOREIGN = 48
 _TO_COPY = 1_000
-"""Users copy keys and the names of tools. No key that epochfence makes is this long."""
+"""Generous because users copy idempotency keys and tool names. Generated keys are always shorter."""
 
 
 def timeline_lines(timeline: Timeline) -> Iterator[Text]:
-    """A head, then some lines for each moment. Texts of senders are printable and cropped."""
+    """Yield the call's summary, then one block per event. Untrusted text is escaped and truncated."""
     story = timeline.story
     if story is not None:
         yield Text(story.sentence, "bold")
@@ -33,7 +37,8 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
     unsettled = ""
     if last is not None and last.unsettled:
         unsettled = ", unsettled"
-    call = f"call {printable(timeline.call_id)}"  # never cropped, because users copy it
+    # Users copy the id, so never truncate it.
+    call = f"call {printable(timeline.call_id)}"
     known = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {stands}{unsettled}"
     fits = cell_len(call) + 2 + cell_len(known) <= room()
     yield from map(Text, [f"{call}, {known}"] if fits else [call, known])
@@ -44,7 +49,7 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
 
 
 def _moment(row: MomentRow) -> Iterator[Text]:
-    """The lines of one event: what was said, what was decided, what was released, and the state after it."""
+    """Yield the lines for an event, its verdict, any dispatch, and the resulting status."""
     event = row.moment
     decision = row.moment.decision
     yield Text("")
@@ -75,7 +80,6 @@ def _moment(row: MomentRow) -> Iterator[Text]:
 
 
 def _field(name: str, text: str, style: str = "") -> Iterator[Text]:
-    """A field: its name, and its text in the column behind it."""
     for number, line in enumerate(_wrapped(printable(text), room() - _LABEL)):
         label = f"  {name}" if number == 0 else ""
         yield Text(label.ljust(_LABEL)).append(line, style)

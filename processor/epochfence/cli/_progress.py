@@ -1,4 +1,4 @@
-"""Shows the progress of a long subcommand on standard error."""
+"""Progress reporting on standard error for long-running subcommands."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -11,7 +11,7 @@ _LINE_EVERY_S = 10.0
 
 @contextmanager
 def progress_shown() -> Iterator[Callable[[str], None]]:
-    """Gives a function that takes the present step. A terminal shows each one, and a log gets one now and then."""
+    """Yield a callback for status messages. They update a spinner on a terminal, and are rate-limited elsewhere."""
     console = Console(stderr=True, markup=False, highlight=False)
     if console.is_terminal:
         with console.status("") as status:

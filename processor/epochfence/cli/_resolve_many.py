@@ -1,4 +1,10 @@
-"""`epochfence resolve` without a call id: the dry run, and the command that it prints."""
+"""Bulk mode of `epochfence resolve`, which selects escalated calls by filter.
+
+It works in two steps. A dry run lists the matching calls and prints a command with `--reviewed TOKEN --apply`. The
+token restricts that command to the calls that the operator saw, so any escalated or changed since are skipped.
+`CallRecord.may_stand` means that a call's side effect may still exist and can be resolved. The other selected calls are
+*flagged*: they were decided under rules version 1, and must be undone by hand.
+"""
 
 import asyncio
 import sys
@@ -47,7 +53,7 @@ _FLAGS = {Resolution.UNDO_AGAIN: "", Resolution.DONE: "--done", Resolution.KEEP:
 
 
 class Request(NamedTuple):
-    """What the operator asks for, and the options that name the log."""
+    """The requested resolution, with the output and log options of the command line."""
 
     resolution: Resolution
     note: str
@@ -60,7 +66,7 @@ class Request(NamedTuple):
 async def resolve_many(
     settings: Settings, request: Request, wanted: CallFilter, token: str | None, *, apply: bool
 ) -> None:
-    """Resolve the escalated calls that fit the filter and the review token. Without `apply`, only list them."""
+    """Resolve the escalated calls that match the filter and review token. Without `apply`, only list them."""
     log = request.bootstrap_servers, request.prefix
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {user_name()}")
@@ -96,7 +102,7 @@ async def resolve_many(
 async def _apply(
     operator: Operator, request: Request, records: Sequence[CallRecord], undoless_tools: set[str], dry_run: str
 ) -> ResolvedCalls:
-    """Resolve the calls, with a line for each. Many requests are in flight, so Ctrl-C leaves some outcomes unknown."""
+    """Resolve the calls and print each outcome. Requests run concurrently, so Ctrl-C leaves some outcomes unknown."""
     lines = Lines()
     goal = request.resolution.goal
     states = Counter[State | None]()
@@ -132,7 +138,8 @@ def _describe_outcome(decision: Decision) -> str:
 
 def _warn_of_unknown_ids(ids: Sequence[str]) -> None:
     if ids:
-        sys.stdout.flush()  # in a pipe, the warning would vanish above a long list
+        # Flush first, or in a pipe the warning would appear above the long list and be missed.
+        sys.stdout.flush()
         notify(
             f"lines of --ids that name no call: {_format_ids(ids)}. Write one call id or UUID per line, without a "
             "header or other columns. A closed call is forgotten after retention_ms"
@@ -146,13 +153,13 @@ def _format_ids(ids: Sequence[str]) -> str:
 
 
 def _find_tools_without_undo(calls: Sequence[EscalatedCall]) -> set[str]:
-    """The newest call of a tool decides, because the tool may have got an undo since the older ones."""
+    """Judge each tool by its newest call, since an undo may have been added after the older ones."""
     newest = {call.record.tool: call.story for call in sorted(calls, key=lambda call: call.record.opened_at_ms)}
     return {tool for tool, story in newest.items() if not story.has_undo}
 
 
 def _create_progress_printer(total: int) -> Callable[[int], None]:
-    """Plain lines, because the decisions are printed to the same terminal meanwhile."""
+    """Return a rate-limited progress callback. A spinner would collide with the outcomes on the same terminal."""
     printed_s = time.monotonic()
 
     def print_progress(handled: int) -> None:
@@ -182,7 +189,7 @@ def _explain_omissions(selection: Selection) -> Iterator[str]:
 
 
 def _sum_up(resolved: ResolvedCalls, goal: State, undoless_tools: set[str], undoless_calls: int) -> None:
-    """Say how many calls have reached the goal, and why the others have not. Then the exit code is 1."""
+    """Report how many calls reached the target state. If any did not, explain why and exit with 1."""
     notify(f"{resolved.closed:,} of {resolved.chosen:,} calls are {goal}")
     if resolved.flagged:
         notify(only_flagged(resolved.flagged))
@@ -212,7 +219,7 @@ def _no_undo(tools: set[str]) -> str:
 
 
 def _format_dry_run(request: Request, wanted: CallFilter, token: str) -> str:
-    """The dry run for the listed calls. Its times are absolute, because `--since 2h` would mean another time later."""
+    """Return the command that repeats this selection. Times are absolute, because `--since 2h` would drift."""
     values = {
         "--cause": wanted.cause,
         "--ids": request.ids_file,
@@ -232,7 +239,7 @@ def _format_dry_run(request: Request, wanted: CallFilter, token: str) -> str:
 
 
 def _show(selection: Selection, request: Request, undoless_tools: set[str], command: str, nothing: str) -> None:
-    """Print the selected calls, what is left out, and the command. With --json only the calls go to standard output."""
+    """Print the selected calls, omissions and apply command. With --json, only the calls go to standard output."""
     lines = Lines()
     calls = selection.calls
     if request.as_json:
@@ -278,7 +285,10 @@ def _print_calls(lines: Lines, calls: list[EscalatedCall], resolution: Resolutio
 
 
 def _describe_effects(stories: Sequence[Story]) -> Iterator[str]:
-    """What the log knows against --done. A record cannot tell this: a late error unsettles it as a success does."""
+    """Yield warnings for --done about calls that had, or may have had, a side effect.
+
+    This needs the call summaries, because a `CallRecord` does not distinguish a late success from a late error.
+    """
     succeeded = sum(story.tool_outcome is Outcome.SUCCESS for story in stories)
     if succeeded:
         yield f"the tool has reported a success for {succeeded:,} of them: `epochfence audit find` shows which"

@@ -1,6 +1,7 @@
-"""Standard input, output and error for all subcommands. They may be a terminal, a pipe, a full disk or closed.
+"""Standard streams that cope with broken pipes, full disks, closed descriptors and limited encodings.
 
-`main` connects them once. After that a subcommand prints as usual.
+`cli.main` calls `install_streams` at startup and `flush_output` at exit. In between, subcommands print as usual. A
+failed write to standard output aborts the subcommand, unless it has chosen another `WriteErrorPolicy`.
 """
 
 import codecs
@@ -21,7 +22,7 @@ from epochfence.text.printable import printable, printable_json
 
 _LEGIBLE = "epochfence.legible"
 _ALIKE = str.maketrans("…─━│┃╷╵╶╴┼╇╪▁▂▃▄▅▆▇█→–’‘“”", "~--||||--+++12345678>-''\"\"")
-"""Replacements for decorative characters that a terminal's encoding does not have."""
+"""Substitutes for decorative characters that the terminal's encoding cannot represent."""
 
 
 class OutputLostError(UsageError):
@@ -29,25 +30,25 @@ class OutputLostError(UsageError):
 
 
 class ReaderLeftError(EpochfenceError):
-    """The reader of the output has ended, such as `| head`. No message is printed."""
+    """The reader closed the pipe, as `| head` does. The command exits without a message."""
 
     exit_code: ClassVar[int] = 141
     """128 + SIGPIPE, as shells report it for other programs."""
 
 
 class Loss(Enum):
-    """The reaction of a subcommand to lost output."""
+    """What a subcommand does when its output cannot be written."""
 
     ENDS_IT = auto()
     IS_TOLD_AT_THE_END = auto()
-    """The subcommand has other work than printing, so it goes on."""
+    """Keep working without output, then exit with the error."""
     IS_IGNORED = auto()
 
 
 class _Descriptor(io.RawIOBase):
-    """A file descriptor for output. If it does not block, `write` waits.
+    """A raw writer that blocks even if its descriptor is non-blocking.
 
-    After the first failure, output is dropped, so that nothing fails again at the end.
+    After the first failure it discards all output, so that the final flush does not fail again.
     """
 
     def __init__(self, descriptor: int, loss: Loss) -> None:
@@ -78,14 +79,14 @@ class _Descriptor(io.RawIOBase):
 
 
 def _failure(error: OSError) -> EpochfenceError:
-    """Convert the error, because typer and rich handle an OSError of an output themselves."""
+    """Wrap the error, because typer and rich would intercept an OSError from an output stream."""
     if error.errno in (errno.EPIPE, errno.ECONNRESET):
         return ReaderLeftError("the reader of the output has gone")
     return OutputLostError(f"cannot write the output: {error.strerror}")
 
 
 def connect() -> None:
-    """Connect standard output and error. If a program has replaced them, its own objects stay."""
+    """Wrap standard output and error, unless an embedding program has already replaced them."""
     _occupy()
     codecs.register_error(_LEGIBLE, _legible)
     if sys.stdout is sys.__stdout__:
@@ -95,7 +96,10 @@ def connect() -> None:
 
 
 def _occupy() -> None:
-    """Open closed standard descriptors. Otherwise the next file or socket would get their number, and the output."""
+    """Point closed standard descriptors at /dev/null, so that a later file or socket cannot reuse their numbers.
+
+    Each is opened in the opposite direction, so using it still fails.
+    """
     for number, wrong_way in ((0, os.O_WRONLY), (1, os.O_RDONLY), (2, os.O_RDONLY)):
         try:
             os.fstat(number)
@@ -110,21 +114,20 @@ def _text(stream: Any, descriptor: int, loss: Loss) -> io.TextIOWrapper:
 
 
 def _legible(error: UnicodeError) -> tuple[str, int]:
-    """A similar character in place of one that the encoding does not have, or its escape."""
+    """Codec error handler that substitutes an ASCII look-alike, or else a backslash escape."""
     assert isinstance(error, UnicodeEncodeError)
     text = error.object[error.start : error.end].translate(_ALIKE)
     return text.encode("ascii", "backslashreplace").decode("ascii"), error.end
 
 
 def output_loss(loss: Loss) -> None:
-    """Set the reaction of this subcommand to lost output. The default is to end."""
     descriptor = _output()
     if descriptor is not None:
         descriptor.loss = loss
 
 
 def finished() -> EpochfenceError | None:
-    """Write buffered output. Returns the error if output was lost and the user must know."""
+    """Flush standard output, and return the write error to report, if any."""
     try:
         sys.stdout.flush()
     except EpochfenceError as error:
@@ -136,7 +139,7 @@ def finished() -> EpochfenceError | None:
 
 
 def end_if_reader_left() -> None:
-    """Raise ReaderLeftError if the output is a pipe without a reader. An idle subcommand would not notice it."""
+    """Raise ReaderLeftError if the output pipe is closed. An idle subcommand never writes, so it has to poll."""
     descriptor = _output()
     if descriptor is not None:
         poll = select.poll()
@@ -153,23 +156,27 @@ def _output() -> _Descriptor | None:
 
 
 def input_lines(busy: Callable[[], bool] = lambda: False) -> Iterator[bytes | None]:
-    """The lines of standard input, each as soon as it is there. Raises the errors of `LineInput`."""
+    """Iterate over input lines as they arrive. See `LineInput` for the errors.
+
+    While `is_busy()` is true, the iterator yields None instead of blocking.
+    """
     try:
         descriptor = 0
         if sys.stdin is not None:
             descriptor = sys.stdin.fileno()
-    except (AttributeError, OSError):  # a program has replaced it by an object that is not a file
+    except (AttributeError, OSError):
+        # sys.stdin was replaced by an object without a file descriptor.
         return lines_of(sys.stdin.buffer)
     return iter(LineInput(descriptor, busy))
 
 
 def notify(line: str) -> None:
-    """Print a message for a user to standard error."""
+    """Print a message to standard error, with control characters escaped."""
     print(f"epochfence: {printable(line)}", file=sys.stderr, flush=True)
 
 
 def print_json(line: bytes) -> None:
-    """Print a line of JSON, which ends with a line feed. On a terminal, control characters are escaped."""
+    """Print one newline-terminated line of JSON. Pipes always get UTF-8; terminals get control characters escaped."""
     is_utf_8 = _is_utf_8(sys.stdout.encoding)
     if sys.stdout.isatty():
         text = printable_json(line.decode())

@@ -1,4 +1,8 @@
-"""`epochfence archive`: moves old records from the log into a folder."""
+"""`epochfence archive`: moves old records from the log into a directory.
+
+The archivers in `operations` do the work and return an `Archived` result, which is also the plan of a dry run. Its
+`kept` field lists unfinished calls that stay in the log, and `held_by` those that also block archiving other records.
+"""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -23,6 +27,7 @@ from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 
 _NEARLY_MS = 3_600_000
+"""Clock jumps and cutoff differences of up to an hour are not reported."""
 
 
 def register(app: typer.Typer) -> None:
@@ -112,7 +117,7 @@ def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodie
 
 
 def _why_later_calls_stay(done: Archived, wanted_ms: int, *, on_a_file: bool) -> Iterator[str]:
-    """The reasons why calls that are old enough stay in the log, each with what to do."""
+    """Yield the reasons why calls past the cutoff remain in the log, with remedies."""
     if done.kept:
         yield (
             f"{len(done.kept):,} old calls stay with their bodies, because they are open or need a person, first "

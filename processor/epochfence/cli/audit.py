@@ -1,4 +1,4 @@
-"""`epochfence audit`: verifies the log, and shows what happened. Each of its subcommands is a module `_audit_*`."""
+"""`epochfence audit`: the group of read-only subcommands, each defined in an `_audit_*` module."""
 
 import typer
 

@@ -1,4 +1,4 @@
-"""`epochfence broker`: a single-node Apache Kafka for this machine."""
+"""`epochfence broker`: starts, stops and inspects a local single-node Apache Kafka."""
 
 import json
 from pathlib import Path
@@ -53,6 +53,7 @@ def start(
     """
     local = LocalBroker(directory)
     running = local.start(progress=lambda line: typer.echo(f"{line} ...", err=True), secure=secure, users=tuple(ROLES))
+    # Only a secure broker has a directory of client configs, and needs ACLs.
     if running.clients is not None:
         apply_grants(local.admin(), grants_of(principals_of(tuple(ROLES), ()), load_settings().topic_prefix))
     _print(running, as_json)

@@ -1,4 +1,4 @@
-"""`epochfence compact`: migrates a log in a file to the small format."""
+"""`epochfence compact`: migrates a file log to the compact storage format."""
 
 import typer
 

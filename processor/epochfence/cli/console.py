@@ -1,4 +1,4 @@
-"""`epochfence console`: the audit's pages, live and read only."""
+"""`epochfence console`: serves a read-only web dashboard that follows the log."""
 
 import os
 import re
@@ -19,6 +19,7 @@ from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError, install_command
 
 _ADDRESS = re.compile(r"(?:([A-Za-z0-9.-]+):|\[([0-9a-fA-F:.]+)\]:)?([0-9]{1,5})")
+"""Matches `host:port`, `[ipv6]:port` or `port`. The groups are host, IPv6 address and port."""
 
 
 def register(app: typer.Typer) -> None:
@@ -59,9 +60,11 @@ def console(
     open_archive = partial(open_cluster, bootstrap_servers, prefix)
     with _listener(host, int(address[3])) as listener, LogFollower(open_archive, window_ms) as live:
         pages = Pages(live, log_options_for_any_folder(bootstrap_servers, prefix))
-        pages.first({})  # the first request then finds the templates compiled
+        # Render once, so that the templates are compiled before the first request.
+        pages.first({})
         served = Console(pages, open_archive, access)
-        stopping = StopFlag()  # the server passes a signal on after its end, and this keeps the exit code at 0
+        # The server re-raises the stop signal after shutdown. StopFlag handles it, which keeps the exit code at 0.
+        stopping = StopFlag()
 
         def when_ready() -> None:
             name = f"[{host}]" if ":" in host else host

@@ -1,4 +1,8 @@
-"""`epochfence decisions`: prints the committed decisions."""
+"""`epochfence decisions`: prints or tails the committed decisions.
+
+A decision is the processor's verdict on one event. It may carry a dispatch, which instructs a client to run a tool or
+an undo.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
@@ -106,7 +110,8 @@ def decisions(
     if follow and tool is not None:
         try:
             _require_tool(tool, bootstrap_servers, prefix)
-        except UsageError as error:  # its first call may still come
+        except UsageError as error:
+            # Only warn, since the tool's first call may arrive while following.
             notify(str(error))
     listed = list_decisions(
         settings,
@@ -131,13 +136,14 @@ def decisions(
 
 
 def _require_tool(tool: str, bootstrap_servers: str | None, prefix: str | None) -> None:
-    from epochfence.cli._log_options import require_tool  # only --tool and --since wait for the audit's import
+    # Imported lazily: it loads the audit package, which only --tool and --since need.
+    from epochfence.cli._log_options import require_tool
 
     require_tool(tool, (), bootstrap_servers, prefix)
 
 
 def _offsets(since: str | None, bootstrap_servers: str | None, prefix: str | None) -> dict[int, int]:
-    """The first offset of each partition from the time of --since on."""
+    """Return each partition's first offset at or after --since."""
     if since is None:
         return {}
     from epochfence.audit.time_ranges import offset_at
@@ -150,18 +156,20 @@ def _offsets(since: str | None, bootstrap_servers: str | None, prefix: str | Non
 
 def _of_tool(listed: Iterable[CommittedDecision], tool: str | None) -> Iterator[CommittedDecision]:
     for committed in listed:
-        dispatch = committed.decision.dispatch  # release 0.1.0 named the tool only there
+        # Release 0.1.0 stored the tool name only in the dispatch.
+        dispatch = committed.decision.dispatch
         if tool is None or is_named(committed.decision.tool or (dispatch.tool if dispatch else ""), tool):
             yield committed
 
 
 def _show(listed: Iterable[CommittedDecision], as_json: bool, flush: bool, position: ReaderPosition | None) -> bool:
-    """Print the decisions. With `flush`, each appears at once. Returns whether there was any."""
+    """Print the decisions and return whether there were any. `position` advances as `stream` is consumed."""
     lines = Lines()
     count = 0
     for count, committed in enumerate(listed, 1):
         if as_json:
             line = write_decision(committed.decision)
+            # Splice the resume position in before the closing brace and newline.
             lines.json(line if position is None else line[:-2] + f', "position": "{position}"}}\n'.encode())
         else:
             if count == 1:
@@ -195,7 +203,6 @@ def _print(lines: Lines, committed: CommittedDecision) -> None:
 
 
 def decision_cells(committed: CommittedDecision) -> list[Cell]:
-    """The columns of a decision's line."""
     decision = committed.decision
     style = VERDICT_STYLES.get(decision.verdict, "")
     state = state_after(decision)
@@ -213,7 +220,6 @@ def decision_cells(committed: CommittedDecision) -> list[Cell]:
 
 
 def decision_notes(decision: Decision) -> str:
-    """Warnings about a decision in words, or an empty text."""
     notes = []
     if decision.orphaned_effect:
         notes.append(describe_orphan(decision.outcome))
@@ -237,6 +243,7 @@ def _verdict(decision: Decision) -> str:
 
 
 def _status(decision: Decision) -> tuple[str, int, str]:
+    """Return the status cell's text, width and style."""
     status = decision.status
     if status is None:
         return "-", _STATUS, ""
@@ -244,6 +251,7 @@ def _status(decision: Decision) -> tuple[str, int, str]:
 
 
 def _releases(decision: Decision) -> str:
+    """Describe the dispatch, or else the size of the committed payload."""
     dispatch = decision.dispatch
     if dispatch is not None:
         return f"{dispatch.action}#{dispatch.attempt} {size(dispatch.arguments)}"

@@ -1,4 +1,4 @@
-"""`epochfence demo`: a ghost write on a real broker, without the fence and with it."""
+"""`epochfence demo`: runs the same late-result scenario on a real broker, with and without fencing."""
 
 from typing import Annotated
 

@@ -1,4 +1,4 @@
-"""`epochfence doctor`: finds problems of a cluster, its topics, its transactions and its calls."""
+"""`epochfence doctor`: diagnoses the cluster, its topics, transactions and calls."""
 
 import json
 from typing import Annotated

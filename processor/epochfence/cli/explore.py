@@ -1,4 +1,11 @@
-"""`epochfence explore`: tries every order of a call's events, up to a limit, on the fold that runs in production."""
+"""`epochfence explore`: bounded model checking of the production state machine.
+
+There are three modes:
+- By default, explore every interleaving of one call's events. --break drops a `Promise`, an assumption about a
+  participant, to show why the protocol needs it.
+- --two-calls checks that two calls are independent.
+- --seal checks the rule that a decision counts only once a checkpoint follows it.
+"""
 
 import json
 from dataclasses import asdict
@@ -71,7 +78,7 @@ def explore(
             help="Explore a Kafka commit that arrives late, instead of a call. Only --states and --json apply.",
         ),
     ] = False,
-    context: typer.Context = None,  # type: ignore[assignment]  # Typer gives it, and only --seal needs it
+    context: typer.Context = None,  # type: ignore[assignment]  # injected by Typer; only used for --seal
 ) -> None:
     """Model-check the protocol: explore every interleaving of one call's events, up to a bound.
 

@@ -1,4 +1,7 @@
-"""`epochfence fold`: reads events and prints decisions, without a broker."""
+"""`epochfence fold`: reads events and prints decisions, without a broker.
+
+The *fold* is the processor's pure state machine. Here it runs in memory over JSON Lines from standard input.
+"""
 
 import os
 import sys
@@ -87,15 +90,12 @@ def fold(
 
 
 def parameters_in_force(options: Mapping[str, int | None], *, may_be_set: bool = True) -> Parameters:
-    """The parameters of a processor with these settings. `options` that are None were not given.
-
-    `may_be_set`: if False, the settings are ignored.
-    """
+    """Return the protocol parameters. Options that are not None override the settings, which override the defaults."""
     given = {name: value for name, value in options.items() if value is not None}
     has_variables = any(name.upper().startswith("EPOCHFENCE_") for name in os.environ)
     if not may_be_set or not (has_variables or os.path.lexists("epochfence.toml")):
         return Parameters(**given)
-    # Loading the settings takes longer than the rest of this subcommand, so it is only done if there are any.
+    # Loading settings takes longer than the rest of this subcommand, so import them only when some exist.
     from epochfence.settings import load_settings
 
     settings = load_settings()
@@ -103,6 +103,6 @@ def parameters_in_force(options: Mapping[str, int | None], *, may_be_set: bool =
 
 
 def _shown() -> bool:
-    """Called when no input is there. A user who typed the last line must see its decision now."""
+    """Flush before waiting for input, so that an interactive user sees each decision. Returns False (not busy)."""
     sys.stdout.flush()
     return False

@@ -1,4 +1,4 @@
-"""`epochfence import`: brings an export into an empty log."""  # noqa: N999 - a subcommand's module has its name
+"""`epochfence import`: restores an export into an empty log."""  # noqa: N999 - named after the subcommand
 
 from pathlib import Path
 from typing import Annotated

@@ -1,6 +1,8 @@
-"""The command line.
+"""The entry point of the `epochfence` command.
 
-Each subcommand is a module without logic of its own. docs/reference/cli.md is generated from the help texts.
+Each subcommand is a thin module in this package with a `register(app)` function, imported only when it is invoked. This
+module adds the shared --config and --log options, and turns errors into exit codes. docs/reference/cli.md is generated
+from the help texts.
 """
 
 import gc
@@ -71,12 +73,12 @@ GROUPS = {
         "explore": "Model-check the protocol: explore every interleaving of one call's events, up to a bound.",
     },
 }
-"""The reader's job -> its subcommands, each with the first line of its help, so that `--help` imports none of them.
+"""Help heading -> subcommand -> summary line. The summaries are duplicated here so that `--help` imports nothing.
 
-The help and docs/reference/cli.md have this order, everyday jobs first.
+The help and docs/reference/cli.md follow this order, with everyday tasks first.
 """
 VERBS = {verb: group for group, verbs in GROUPS.items() for verb in verbs}
-"""Subcommand -> its group. The subcommand's module in this package has the same name."""
+"""Each key is also the name of the subcommand's module in this package."""
 
 _OF_KAFKA = ("epochfence.cli.topics", "epochfence.cli.demo", "epochfence.cli.publish")
 """Subcommands that need a cluster, so they have no `--log`."""
@@ -84,8 +86,10 @@ _OF_KAFKA = ("epochfence.cli.topics", "epochfence.cli.demo", "epochfence.cli.pub
 
 @contextmanager
 def _settings_in(config: str | None, log: str | None = None) -> Iterator[None]:
-    """Use this settings file in this process and its children. With `log`, ignore the address of a cluster in a
-    variable."""
+    """Temporarily export --config and --log as environment variables, so that child processes inherit them.
+
+    --log also blanks any bootstrap servers set in the environment.
+    """
     given = {
         CONFIG_VARIABLE: config,
         "EPOCHFENCE_LOG": log,
@@ -104,13 +108,14 @@ def _settings_in(config: str | None, log: str | None = None) -> Iterator[None]:
 
 
 def _as_every_verb(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--config` to a subcommand's function, and `--log` if the subcommand can use a log in a file.
+    """Wrap a subcommand to add `--config`, and `--log` if it supports file logs.
 
-    It also replaces `~` in the subcommand's paths, because a shell does not do this in `--html=~/a`.
+    The wrapper also expands `~` in path arguments, which shells leave alone in `--html=~/a`.
     """
     signature = inspect.signature(function)
     if "config" in signature.parameters:
-        return function  # already done: the commands of some subcommands are created once for all calls
+        # Already wrapped: module-level Typer groups are reused across invocations.
+        return function
     options: dict[str, Any] = {"config": ConfigFile}
     if "bootstrap_servers" in signature.parameters and function.__module__ not in _OF_KAFKA:
         options["log"] = LogFile
@@ -125,6 +130,7 @@ def _as_every_verb(function: Callable[..., Any]) -> Callable[..., Any]:
         with _settings_in(config, log):
             return function(**{**values, **paths})
 
+    # Typer discovers options from the signature and annotations, so extend both.
     added = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=option)
         for name, option in options.items()
@@ -155,14 +161,14 @@ def _without_types_of_flags(command: Any) -> Any:
 
 
 def unwrapped(text: str) -> str:
-    """The text with one line for each paragraph and list item. The terminal then breaks the lines."""
+    """Join each paragraph and list item into one line, so that the help is wrapped to the terminal's width."""
     return re.sub(r"(?<!\n)\n(?!\n|- ) *", " ", text)
 
 
 class _Verbs(TyperGroup):
-    """Imports a subcommand's module when the subcommand is used. So `run` does not import the explorer or the demo.
+    """A command group that imports a subcommand's module on first use, to keep startup fast.
 
-    Newer releases of Typer contain their own click, so no type name fits all releases.
+    Click objects are typed as `Any`, because newer Typer releases vendor their own copy of Click.
     """
 
     _is_listing = False
@@ -177,7 +183,8 @@ class _Verbs(TyperGroup):
     def get_help_option(self, ctx: Any) -> Any:
         option = super().get_help_option(ctx)
         if option is not None:
-            option.metavar = ""  # as in _without_types_of_flags
+            # See _hide_flag_metavars.
+            option.metavar = ""
         return option
 
     def list_commands(self, ctx: Any) -> list[str]:
@@ -227,21 +234,22 @@ def _root(
     ),
 ) -> None:
     context.with_resource(_settings_in(config))
-    # This runs after the import of the subcommand's module, and before its function. See main().
+    # The subcommand's module is imported by now, so re-enable the garbage collection that main() paused.
     _leave_to_the_end()
     gc.enable()
 
 
-@cache  # once in a process, because a program may call main() often
+@cache
 def _leave_to_the_end() -> None:
+    """Exempt all existing objects from garbage collection. Cached, because a program may call main() repeatedly."""
     gc.freeze()
 
 
 def main() -> None:
-    """Run a subcommand. A user's mistake or a fault of the cluster gives one line on stderr and an exit code."""
+    """Run a subcommand and exit. An EpochfenceError becomes one line on stderr and its exit code."""
     connect()
-    # Imported modules stay in memory until the end. Searching them for garbage would take a quarter of the time of a
-    # short subcommand.
+    # Pause garbage collection during imports. Modules live until exit, and scanning them would take a quarter of a
+    # short subcommand's run time.
     gc.disable()
     code: Any = 0
     failure: EpochfenceError | None = None
@@ -252,7 +260,8 @@ def main() -> None:
     except EpochfenceError as error:
         failure = error
     finally:
-        _leave_to_the_end()  # `--help` has not come to `_root`
+        # `--help` exits before `_root` runs.
+        _leave_to_the_end()
         gc.enable()
     failure = failure or finished()
     if failure is not None:

@@ -1,4 +1,9 @@
-"""`epochfence mcp`: a fence between any MCP client and any MCP server."""
+"""`epochfence mcp`: a proxy that fences tool calls between any MCP client and server.
+
+`serve` runs the proxy, `check` and `probe` help write its config, `status` lists unfinished calls, and `login` and
+`logout` manage OAuth tokens. Most imports are local, because every MCP client launches `serve` and waits for it to
+start.
+"""
 
 import asyncio
 import json
@@ -12,18 +17,18 @@ from typer.core import TyperGroup
 
 from epochfence.errors import UsageError
 
-if TYPE_CHECKING:  # `serve` starts with each client, and needs none of these
+if TYPE_CHECKING:
     from epochfence.mcp_proxy.authoring.check import ToolAssessment
     from epochfence.mcp_proxy.authoring.probe import ProbeStep
     from epochfence.mcp_proxy.status import ConfigStatus
 
 
 _SERVER = "epochfence.mcp.server"
-"""The key in the context's `meta` for the command line or the URL of a server without a config."""
+"""The `ctx.meta` key for a server command line or URL that was passed instead of a config."""
 
 
 class _ServeByDefault(TyperGroup):
-    """Makes `mcp FILE`, `mcp URL` and `mcp -- COMMAND` short for `mcp serve …`. Clients have these short forms."""
+    """Expands `mcp FILE`, `mcp URL` and `mcp -- COMMAND` to `mcp serve ...`. Client configs use these short forms."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if args and args[0] not in self.commands and (not args[0].startswith("-") or "--" in args):
@@ -34,14 +39,15 @@ class _ServeByDefault(TyperGroup):
 
 
 def _without_server(args: list[str]) -> tuple[list[str], list[str]]:
-    """Split the words of `serve` into its own ones, and the server's command line or URL, which may be empty."""
+    """Return (arguments for `serve`, the server's command line or URL). The second list may be empty."""
     if args[1:] and args[1].startswith(("http://", "https://")):
         return [args[0], *args[2:]], [args[1]]
     if "--" not in args:
         return args, []
     at = args.index("--")
     server = args[at + 1 :]
-    if len(server) == 1 and _is_config(server[0]):  # `--` also stands before a file whose name begins with a hyphen
+    # `--` can also precede a config file whose name starts with a hyphen.
+    if len(server) == 1 and _is_config(server[0]):
         return args, []
     return args[:at], server
 
@@ -109,7 +115,7 @@ def serve(
     if listen is not None:
         from epochfence.mcp_proxy.transport.listen import serve as serve_http
 
-        # the real servers do not get the token
+        # Remove the token from the environment, so that upstream servers do not inherit it.
         token = os.environ.pop("EPOCHFENCE_MCP_TOKEN", None)
         serve_http(file, listen, token, observe=observe, public_url=public_url, origins=allow_origin or [])
         return
@@ -121,7 +127,7 @@ def serve(
 
 
 def _config_for(file: Path | None, server: list[str], *, observe: bool) -> Path:
-    """The user's config, or one that is written for the server's command line or URL. Raises UsageError."""
+    """Return the user's config, or generate one for the server's command line or URL. Raises UsageError."""
     if file is not None and server:
         raise UsageError(f"{file} names its server: leave out either the file, or the words after it")
     if file is not None:
@@ -290,7 +296,6 @@ def probe(
 
 
 def as_object(text: str) -> dict[str, Any]:
-    """Parse the arguments of a tool. Raises UsageError if they are not a JSON object."""
     try:
         value = json.loads(text)
     except ValueError as error:
@@ -304,7 +309,7 @@ def as_object(text: str) -> dict[str, Any]:
 
 
 def _print_findings(findings: "list[ToolAssessment]", first: str, file: Path, *, applied: bool, as_json: bool) -> None:
-    """Print the tools, the warnings and the draft. `first`: the first lines of a new config."""
+    """Print the tools, warnings and drafted config. `config_header` is empty unless the config file is new."""
     from epochfence.cli._lines import Cell, Lines, to_copy
     from epochfence.mcp_proxy.authoring.check import completions, draft
     from epochfence.text.printable import printable
@@ -354,7 +359,6 @@ def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
 
 
 def _print_step(step: "ProbeStep") -> None:
-    """Print a step of the probe at once."""
     from epochfence.cli._lines import Lines
     from epochfence.text.printable import printable
 

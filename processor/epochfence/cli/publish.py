@@ -1,4 +1,4 @@
-"""`epochfence publish`: writes outcomes and decisions to topics that any tool for Kafka can read."""
+"""`epochfence publish`: republishes call outcomes and decisions to topics that any Kafka consumer can read."""
 
 import os
 from enum import StrEnum
@@ -18,8 +18,6 @@ from epochfence.settings import load_settings
 
 
 class RecordFormat(StrEnum):
-    """The format of the records."""
-
     JSON = "json"
     AVRO = "avro"
 
@@ -79,7 +77,8 @@ def publish(
         raise UsageError("--answers is for outcomes, so it does not work with --no-outcomes. Use --bodies")
     configure_logs()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix, metrics_address=metrics_address)
-    # Without the option, the setting names the port of a processor, which may share the file and the machine.
+    # The configured address belongs to the processor, which may share this config file and host. So use it only if it
+    # came from --metrics-address. None selects the publisher's default, and "" disables metrics.
     if metrics_address is not None:
         metrics_address = settings.metrics_address
     elif once or not settings.metrics_address:
@@ -101,7 +100,6 @@ def publish(
 
 
 def _summary(written: dict[str, int]) -> str:
-    """The number of records. The topics are named if there are two."""
     parts = []
     for topic, count in written.items():
         records = f"{count:,} record{'' if count == 1 else 's'}"

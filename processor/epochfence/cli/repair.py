@@ -1,4 +1,4 @@
-"""`epochfence repair`: repairs a partition on which the processor does not start."""
+"""`epochfence repair`: diagnoses and repairs partitions that prevent the processor from starting."""
 
 import json
 from typing import Annotated

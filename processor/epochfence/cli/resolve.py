@@ -1,4 +1,8 @@
-"""`epochfence resolve`: closes calls whose effect may still stand: undo again, undone by hand, or kept."""
+"""`epochfence resolve`: lets an operator close escalated calls, whose side effect may still exist.
+
+The operator can retry the undo (the default), record that the effect is gone (--done), or accept it (--keep). This
+module handles a single call id, and `_resolve_many` handles filters.
+"""
 
 import asyncio
 import json
@@ -109,7 +113,8 @@ def resolve(
     resolution = _resolution(done=done, keep=keep)
     configure_logs()
     if settings.log is not None:
-        LogFile(path_of(settings.log)).close()  # refuses a wrong path, where a connection would create an empty log
+        # Fail on a mistyped path now, because connecting would create an empty log there.
+        LogFile(path_of(settings.log)).close()
     request = Request(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file)
     if call_id is None:
         asyncio.run(resolve_many(settings, request, wanted, reviewed, apply=apply))
@@ -118,7 +123,7 @@ def resolve(
 
 
 def read_ids(path: Path) -> tuple[str, ...]:
-    """The ids in a file, sorted. A line is never split, because a second column may say "not refunded"."""
+    """Read one id per line, sorted. Lines are never split into columns, since one might say "not refunded"."""
     ids = {_unquote(line.strip()) for line in read_file(path).split("\n")} - {""}
     if not ids:
         raise UsageError(f"--ids {path} is empty: write one call id or UUID per line")
@@ -126,11 +131,12 @@ def read_ids(path: Path) -> tuple[str, ...]:
 
 
 def _unquote(line: str) -> str:
-    """The text of a JSON, CSV or SQL string. Any other line stays as it is."""
+    """Decode a quoted JSON, CSV or SQL string. Return any other line unchanged."""
     if line.startswith('"'):
         with suppress(ValueError):
             text: str = json.loads(line)
-            text.encode()  # refuses half a surrogate pair
+            # Raises a ValueError subclass on a lone surrogate.
+            text.encode()
             return text
     for quote in "\"'":
         if re.fullmatch(f"{quote}(?:[^{quote}]|{quote}{quote})*{quote}", line):
@@ -147,7 +153,7 @@ def _resolution(*, done: bool, keep: bool) -> Resolution:
 
 
 async def _resolve_one(settings: Settings, request: Request, call_id: str) -> None:
-    """Resolve one call and print its state. A call whose tool has no undo goes back to an operator at once."""
+    """Resolve one call and print its state. Retrying a tool that has no undo re-escalates the call immediately."""
     resolution = request.resolution
     undoless_tools = set[str]()
     seqs: list[int] = []
@@ -161,7 +167,8 @@ async def _resolve_one(settings: Settings, request: Request, call_id: str) -> No
         resolver = Resolver(operator, resolution, request.note, on_decision)
         try:
             last = await resolver.resolve(call_id)
-        except NoSuchCallError:  # an id comes first, because it may look like a UUID
+        except NoSuchCallError:
+            # Try the argument as the call's UUID only now, because a call id can also look like a UUID.
             found_id = await find_call_id(connection, call_id)
             if found_id is None:
                 raise
@@ -170,7 +177,8 @@ async def _resolve_one(settings: Settings, request: Request, call_id: str) -> No
             last = await resolver.resolve(call_id)
         if not resolution.is_recorded_by(last):
             raise EpochfenceError(explain_overtaking(last))
-        if last.seq < max(seqs):  # somebody else's decision came before our own
+        # Someone else's request resolved the call before this one was decided.
+        if last.seq < max(seqs):
             notify(explain_overtaking(last))
         if resolution is Resolution.UNDO_AGAIN:
             call = last.tool or "", last.call_id, last.decided_at_ms
@@ -197,7 +205,7 @@ def _warn_of_open_undo(call_id: str, undoless_tools: set[str], log: str) -> None
         "the undo is only asked for. It runs only if an agent or a compensator with this tool is running. "
         f"`{command('audit timeline', call_id, log)}` shows how it ends"
     )
-    # A warning and no refusal, because the tool may have got an undo since.
+    # Only a warning, because an undo may have been added to the tool since.
     for name in undoless_tools:
         notify(
             f"{printable(name)} had no undo at its last try. If it still has none, the effect stays. "

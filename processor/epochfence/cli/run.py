@@ -1,6 +1,7 @@
-"""`epochfence run`: the processor.
+"""`epochfence run`: starts the processor.
 
-The code that decides is imported only by a process that decides, because the workers wait for their parent's imports.
+With Kafka, this process supervises workers, which run this same command with the hidden --worker option. A file log is
+processed in this process. The engine is imported lazily, since every import in the supervisor delays the workers.
 """
 
 import sys
@@ -60,7 +61,8 @@ def run(
 
     With a file log, --workers is ignored, and metrics are served only if an address is set.
     """
-    output_loss(Loss.IS_IGNORED)  # the processor goes on if the reader of its output has ended
+    # The processor must survive a closed output pipe.
+    output_loss(Loss.IS_IGNORED)
     configure_logs()
     settings = load_settings(
         slot=slot, bootstrap_servers=bootstrap_servers, topic_prefix=prefix, metrics_address=metrics_address

@@ -59,7 +59,7 @@ def send(
 
 
 def _busy(sending: LineSending) -> bool:
-    """Whether acknowledgements are missing. If not, print the lines about the others before waiting for input."""
+    """Return whether acknowledgements are pending. If not, flush the output, since the caller will block on input."""
     if sending.busy():
         return True
     sys.stdout.flush()

@@ -1,4 +1,7 @@
-"""`epochfence simulate`: runs traces through the protocol, and through a planner where the last writer wins."""
+"""`epochfence simulate`: runs event traces through the protocol and through a last-writer-wins baseline.
+
+A *control* is a negative control: it breaks one protocol rule, to show that the property checks then fail.
+"""
 
 import json
 import sys
@@ -84,8 +87,7 @@ def simulate(
     if control is not None:
         left_out = control_named(control)
     traces = _traces(inject, trace_file, everything, allow_undecodable)
-    # A user's trace is decided with the user's settings. The built-in traces have known results, so they ignore the
-    # settings.
+    # Built-in traces have fixed expected results, so the user's settings apply only to --trace-file.
     parameters = parameters_in_force({"rules_version": rules_version}, may_be_set=trace_file is not None)
     runs = [run_trace(trace, left_out, parameters) for trace in traces]
     if trace_file is not None:
@@ -94,7 +96,7 @@ def simulate(
 
 
 def _print(runs: list[TraceResult], as_one_json: bool) -> int:
-    """Print the runs. Returns the number of failed ones."""
+    """Print the runs and return how many failed."""
     failed = sum(bool(run.failures) for run in runs)
     if as_one_json:
         data = {"runs": [as_json(run) for run in runs], "failed": failed, "traces": len(runs)}
@@ -138,6 +140,7 @@ def _traces(
 
 
 def _name_what_is_no_event(run: TraceResult) -> None:
+    """Warn about each line that is not an event. Raises UsageError if the trace has no events at all."""
     if len(run.not_events) == len(run.decisions):
         if run.not_events:
             number, cause = run.not_events[0]

@@ -1,4 +1,7 @@
-"""`epochfence table`: prints the epoch table, the current state of each call."""
+"""`epochfence table`: prints the epoch table, which holds the current state of each call.
+
+A *standing* call was aborted, but its side effect may still exist. The listing starts with an alert about such calls.
+"""
 
 from collections import Counter
 from typing import Annotated
@@ -91,6 +94,7 @@ def _status_named(name: str | None) -> Status | None:
 
 def _alarm(records: list[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> str:
     tools = Counter[str | None](record.tool for record in records)
+    # Flagged calls cannot be undone by `resolve`, because rules version 1 dropped their arguments.
     flagged = Counter[str | None](record.tool for record in records if not record.may_stand)
     undoless_tools = without_undo(records, bootstrap_servers, prefix)
     return alarm(tools, flagged, undoless_tools, log_options(bootstrap_servers, prefix))

@@ -1,4 +1,4 @@
-"""`epochfence topics`: creates the topics that topics/ describes, checks them, and prints the ACLs of each role."""
+"""`epochfence topics`: creates, checks and prints the Kafka topics defined in topics/, and each role's ACLs."""
 
 import json
 from dataclasses import asdict
@@ -47,14 +47,12 @@ Replication = Annotated[
 
 
 class AclFormat(StrEnum):
-    """The form in which ACLs are printed."""
-
     KAFKA_ACLS = "kafka-acls"
     STRIMZI = "strimzi"
 
 
 class TopicTool(StrEnum):
-    """The tool for which topics are printed."""
+    """The provisioning tool to print topic definitions for."""
 
     KAFKA_TOPICS = "kafka-topics"
     STRIMZI = "strimzi"
@@ -241,5 +239,6 @@ def acls(
 
 
 def _connect(settings: Settings) -> tuple[AdminClient, str]:
+    """Return an admin client and the bootstrap servers it uses."""
     bootstrap = find_cluster(settings)
     return open_admin(settings, bootstrap), bootstrap

@@ -1,4 +1,8 @@
-"""`epochfence undo`: rolls back a call or the calls of a conversation."""
+"""`epochfence undo`: rolls back a call or the calls of a conversation.
+
+This command only records the request in the log and reports progress, as one `UndoStatusLine` per call. A running agent
+or MCP proxy executes the undos.
+"""
 
 import asyncio
 import json
@@ -88,9 +92,9 @@ def undo(
 
 
 async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_json: bool, log: str) -> bool:
-    """Print the calls, and undo them if `wait_s` is given. Returns whether no effect is left, or would be.
+    """Roll back and print the selected calls. A `wait_s` of None makes it a dry run.
 
-    `log` has the options for a printed command.
+    Returns whether all calls were undone or, in a dry run, can be. `options` selects the log in suggested commands.
     """
     out = Lines()
     is_asked_for = False
@@ -137,6 +141,8 @@ def _next_step(stuck: Line, log: str) -> str:
 
 
 def _print(out: Lines, line: Line, as_json: bool) -> Line:
+    """Print a call's status and return it unchanged."""
+    # Keys that start with "@" are internal metadata.
     arguments = {name: value for name, value in read(line.arguments).items() if not name.startswith("@")}
     if as_json:
         out.json(json.dumps(line._asdict() | {"arguments": arguments}).encode() + b"\n")

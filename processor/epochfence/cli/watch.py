@@ -1,4 +1,4 @@
-"""`epochfence watch`: sends an alert for each escalated call."""
+"""`epochfence watch`: polls the log and sends an alert for each call that is escalated to an operator."""
 
 import time
 from pathlib import Path

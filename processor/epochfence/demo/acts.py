@@ -1,4 +1,8 @@
-"""Runs the story of call 7 twice on one cluster: without epochs, and with the fence."""
+"""Runs the demo's two scenarios on one cluster, and collects their results.
+
+In both, call 7 reserves a seat, and its result arrives after the seat was freed again. The naive scenario accepts that
+late result. The fenced scenario rejects it, and also runs call 6, which finishes on time.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -26,14 +30,14 @@ Show = Callable[[SceneStep], None]
 
 @dataclass(frozen=True)
 class FencedHalf:
-    """The state of both calls after the fenced half. The decisions are in the topics."""
+    """The final seat state of both calls."""
 
     in_time: Sight
     late: Sight
 
 
 def naive_half(settings: Settings, bootstrap: str, show: Show) -> Sight:
-    """Run call 7 without epochs. Every participant acts at once, and the last message wins. It needs no processor."""
+    """Run the late call without epochs or a processor, so that the last message wins."""
     scene = _scene(settings, bootstrap, show, lambda: None)
     planner = NaivePlanner(scene)
     with _on_stage(planner, NaiveTool(scene), NaiveCompensator(scene), NaiveApplication(scene)):
@@ -44,14 +48,14 @@ def naive_half(settings: Settings, bootstrap: str, show: Show) -> Sight:
 
 
 def fenced_half(settings: Settings, bootstrap: str, processor: Processor, show: Show) -> FencedHalf:
-    """Run call 6 in time, and call 7 with the same delays as before. Clients act only on committed decisions."""
+    """Run the on-time call, then the late call, with clients that act only on committed decisions."""
     scene = _scene(settings, bootstrap, show, processor.raise_if_gone)
     act(act_fenced(scene))
     return FencedHalf(scene.world.seen_by(IN_TIME.call_id), scene.world.seen_by(LATE.call_id))
 
 
 def gather(settings: Settings, bootstrap: str, naive: Sight, fenced: FencedHalf) -> Evidence:
-    """Read the topics of the fenced half and verify them."""
+    """Read back and verify the fenced scenario's log."""
     archive = ClusterArchive(settings, bootstrap)
     decisions = [
         decision for number in range(archive.facts.partition_count) for decision in _decisions(archive, number)

@@ -1,4 +1,9 @@
-"""The half with the fence. It uses the project's own planner, gateway and compensator."""
+"""The demo's fenced scenario, built on the real client library.
+
+A planner requests two seats, a gateway runs the tool, and a compensator frees the seat of the call that times out. The
+application writes only what the processor has committed, so it ignores that call's late result. A connection wrapper
+records all events and decisions for display.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -28,16 +33,17 @@ _SCENE_TIMEOUT_S = 45.0
 
 
 class _QuietCompensator(Compensator):
-    """The story itself tells of the late success, and that the seat has refused it. So no alert is sent."""
+    """A compensator that sends no alerts, because the demo already displays the late success."""
 
     def _has_function(self, tool: str) -> bool:
         return False
 
 
 async def act_fenced(scene: Scene) -> None:
-    """Run call 6 in time, and call 7 with the same delays as before. Raises ClusterError if it does not continue."""
+    """Run the on-time call, then the late call. Raises ClusterError if the scenario stalls."""
     settings = scene.settings.model_copy(update={"bootstrap_servers": scene.bootstrap, "log": None})
-    memory = MemoryJournal()  # of a process that tells a story once; a gateway that shall outlive a crash has a file
+    # Enough for a one-off run. A gateway that must survive a crash needs a file journal.
+    memory = MemoryJournal()
     async with connect(settings) as silent:
         connection = _Telling(silent, scene)
         gateway = ToolGateway(connection, {TOOL: _SeatTool(scene).reserve}, journal=memory)
@@ -56,7 +62,7 @@ async def act_fenced(scene: Scene) -> None:
 
 
 async def _ask(planner: Planner, call: DemoCall) -> None:
-    # The seat remembers cancelled keys. So the compensator's OK is final, and a late success is only reported.
+    # The backend rejects cancelled keys, so an undo is final and a late success needs no second undo.
     terms = Terms(orphans=Orphans.REPORT)
     await planner.call(TOOL, call.seat, call_id=call.call_id, timeout_ms=call.deadline_ms, terms=terms)
 
@@ -72,7 +78,7 @@ async def _until(scene: Scene, seen: Callable[[], bool], what: str) -> None:
 
 
 class _SeatTool:
-    """Takes the seat at once. Its answer may be slow."""
+    """Reserves the seat immediately. A slow call then withholds its result until the release is recorded."""
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
@@ -91,7 +97,7 @@ class _SeatTool:
 
 
 class _SeatUndo:
-    """Frees the seat of the call's key. Its OK is final, because the key is refused from then on."""
+    """Frees the seat and cancels the call's idempotency key, so that no late request can reserve it again."""
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
@@ -105,7 +111,7 @@ class _SeatUndo:
 
 @asynccontextmanager
 async def _record_keeper(connection: Connection, scene: Scene) -> AsyncIterator[None]:
-    """The application, which records committed decisions."""
+    """Apply committed decisions to the application's records in a background task."""
 
     async def keep() -> None:
         async for batch in connection.read({}):
@@ -121,10 +127,10 @@ async def _record_keeper(connection: Connection, scene: Scene) -> AsyncIterator[
 
 
 class _Telling:
-    """A connection that reports its events and decisions to the journal.
+    """A connection wrapper that records events and decisions in the scenario's journal.
 
-    It reports an event after it is in the log, and a decision before a client acts on it. Both use one lock, so that an
-    answer is never reported before its request.
+    An event is recorded after it is appended, and a decision before any client acts on it. Both hold the same lock, so
+    a decision never appears before its event.
     """
 
     def __init__(self, connection: Connection, scene: Scene) -> None:
@@ -176,7 +182,7 @@ class _TellingWatch(Watch):
 
 
 def _in_words(event: Event) -> tuple[str, str]:
-    """The sender and the text for an event."""
+    """Return (actor, description) for an event."""
     call = CALLS[event.call_id]
     if isinstance(event, ToolCall):
         return "planner", f"asks for {call.seat}, deadline {event.timeout_ms} ms"

@@ -1,4 +1,8 @@
-"""Records every step of the participants in order, with the record that it wrote and the state of the world."""
+"""A thread-safe, ordered record of what happens in a demo scenario.
+
+Participants record each action here, and it becomes one row of the demo's output: who did what, which Kafka record was
+written, and the resulting state of the seat.
+"""
 
 import threading
 import time
@@ -16,15 +20,13 @@ _LOOK_S = 0.2
 
 
 class Tone(Enum):
-    """The style of a step."""
-
     PLAIN = "plain"
     GOOD = "good"
     BAD = "bad"
 
 
 class RecordPlace(NamedTuple):
-    """A record: topic without its prefix, partition, offset."""
+    """The position of a Kafka record. `topic` excludes the prefix."""
 
     topic: str
     partition: int
@@ -36,7 +38,7 @@ class RecordPlace(NamedTuple):
 
 @dataclass(frozen=True)
 class SceneStep:
-    """An action of a participant. `at_ms` counts from the beginning of the scenario."""
+    """One participant's action, and the state of the seat after it."""
 
     at_ms: int
     call_id: str
@@ -48,7 +50,7 @@ class SceneStep:
 
 
 class SceneJournal:
-    """The steps of a scenario. `show` gets each step as it happens. `check` raises if the scenario cannot continue."""
+    """Collects steps and passes each to `on_step`. `check_health` raises if the scenario cannot continue."""
 
     def __init__(
         self, world: World, show: Callable[[SceneStep], None], check: Callable[[], None] = lambda: None
@@ -71,9 +73,9 @@ class SceneJournal:
         act: Callable[[], None] = lambda: None,
         send: Callable[[], RecordPlace] | None = None,
     ) -> None:
-        """Record an action: `act` changes the world, `send` writes a record.
+        """Perform and record an action. `effect` changes the seat map, and `send` writes a Kafka record.
 
-        The journal is locked meanwhile, so that an answer is never recorded before its request.
+        Both run under the lock, so a response is never recorded before its request.
         """
         with self._changed:
             act()
@@ -81,7 +83,7 @@ class SceneJournal:
             self._add(call_id, who, what, place, Tone.PLAIN)
 
     def tell_decision(self, decision: Decision, place: RecordPlace) -> None:
-        """Record a decision. The first client that reads it does this before it acts."""
+        """Record a decision once, however many clients read it."""
         with self._changed:
             if place not in self._decided:
                 self._decided.add(place)
@@ -97,19 +99,18 @@ class SceneJournal:
         self._changed.notify_all()
 
     def fail(self, error: EpochfenceError) -> None:
-        """A participant has failed, so the scenario ends."""
+        """Store a participant's error, for the waiting thread to raise. The first error wins."""
         with self._changed:
             self._failure = self._failure or error
             self._changed.notify_all()
 
     def raise_if_over(self) -> None:
-        """Raise the error that ended the scenario, if there is one."""
         self._check()
         if self._failure is not None:
             raise self._failure
 
     def wait_until(self, seen: Callable[[], bool], what: str, timeout_s: float) -> None:
-        """Wait until `seen` is true. Raises ClusterError after `timeout_s`."""
+        """Wait until `condition()` is true. Raises ClusterError after `timeout_s`."""
         deadline = time.monotonic() + timeout_s
         with self._changed:
             while not seen():

@@ -1,4 +1,9 @@
-"""The half without epochs: each participant acts on requests at once, and the last message wins."""
+"""The demo's naive scenario: no epochs and no processor, so the last message wins.
+
+Four threads talk directly over Kafka. The planner requests a seat, the tool reserves it but responds late, and the
+compensator frees it after the timeout. The application then receives the late success and records the free seat as
+held, which is the ghost write.
+"""
 
 import threading
 import time
@@ -23,18 +28,15 @@ from epochfence.settings import Settings
 from epochfence.wire.codec import EventDecoder, NoLookup, encode_event
 from epochfence.wire.schemas import TOPIC_OF_EVENT
 
-# ---- participants -----------------------------------------------------------------------------------------------
-
-
 _TICK_S = 0.02
 
 
 @dataclass(frozen=True)
 class Scene:
-    """The common objects of a half: the topics, the world and the journal."""
+    """The state shared by a scenario's participants."""
 
     settings: Settings
-    """The settings, with a topic_prefix for this half."""
+    """Has a `topic_prefix` unique to this scenario."""
     bootstrap: str
     partition_count: int
     world: World
@@ -42,7 +44,7 @@ class Scene:
 
 
 class Participant:
-    """Reads `topics` from their beginning, handles each record, and checks the time now and then."""
+    """A thread that consumes `topics` from the beginning. Subclasses override `handle` and `tick`."""
 
     topics: tuple[str, ...] = ()
 
@@ -54,16 +56,14 @@ class Participant:
         self._producer: Producer = open_client(Producer, sender_config(scene.settings, scene.bootstrap))
         self._events = {topic: EventDecoder(topic, NoLookup()) for topic in self.topics}
 
-    # ---- for the roles ------------------------------------------------------------------------------------------
-
     def handle(self, value: Any, place: RecordPlace) -> None:
         """Handle an event."""
 
     def tick(self) -> None:
-        """Check the time."""
+        """Run time-based work. Called after every poll."""
 
     def send(self, event: Event) -> RecordPlace:
-        """Write an event to its topic. Returns its place after the cluster has acknowledged it."""
+        """Produce an event, wait for the acknowledgement, and return its position."""
         outcome: list[KafkaError | RecordPlace] = []
 
         def delivered(error: KafkaError | None, message: Message) -> None:
@@ -80,18 +80,13 @@ class Participant:
         what = f"write to {topic_name(self._prefix, topic)}"
         raise as_person_reads(what, answer) if answer is not None else no_answer(what, "it was not acknowledged")
 
-    # ---- the thread ---------------------------------------------------------------------------------------------
-
     def start(self) -> None:
-        """Start the thread."""
         self._thread.start()
 
     def ask_to_leave(self) -> None:
-        """Ask it to stop. `wait_until_left` waits for that."""
         self._stop_asked.set()
 
     def wait_until_left(self) -> None:
-        """Wait until its thread has ended."""
         if self._thread.is_alive():
             self._thread.join()
 
@@ -127,15 +122,11 @@ class Participant:
 
 
 def now_ms() -> int:
-    """The participant's clock in ms since 1970."""
     return time.time_ns() // 1_000_000
 
 
-# ---- the story --------------------------------------------------------------------------------------------------
-
-
 class NaivePlanner(Participant):
-    """Asks for a compensation if it knows no answer at its deadline."""
+    """Sends tool calls, and requests a compensation if no result arrives by the deadline."""
 
     topics = ("tool-calls", "results")
 
@@ -145,7 +136,6 @@ class NaivePlanner(Participant):
         """call_id -> (deadline in monotonic seconds, offset of the ToolCall), for each open call."""
 
     def ask(self, call: DemoCall) -> None:
-        """Send the ToolCall."""
         event = ToolCall(
             event_id=_new_id(),
             call_id=call.call_id,
@@ -179,7 +169,7 @@ class NaivePlanner(Participant):
 
 
 class NaiveTool(Participant):
-    """Runs every request at once. Its answer may be slow."""
+    """Reserves the seat immediately, but withholds the result until the application has recorded the release."""
 
     topics = ("tool-calls",)
 
@@ -217,7 +207,7 @@ class NaiveTool(Participant):
 
 
 class NaiveCompensator(Participant):
-    """Frees the seat of the call's key for every request."""
+    """Frees the seat whenever a call times out."""
 
     topics = ("timeouts",)
 
@@ -225,6 +215,7 @@ class NaiveCompensator(Participant):
         assert value.incarnation is not None, "the naive planner tells it"
         world = self.scene.world
         call_id = value.call_id
+        # The incarnation is the offset of the ToolCall, so this is the key that the tool used.
         key = f"{call_id}@{value.incarnation}"
         answer = Compensation(
             event_id=_new_id(),
@@ -244,7 +235,7 @@ class NaiveCompensator(Participant):
 
 
 class NaiveApplication(Participant):
-    """The application, which records the last message."""
+    """Overwrites its reservation record with whichever message arrived last."""
 
     topics = ("results", "compensations")
 

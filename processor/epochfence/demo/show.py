@@ -1,4 +1,8 @@
-"""Prints the demo: the steps as they happen, and then the proof from the log. It fits 100 columns."""
+"""The demo's entry point and terminal output.
+
+`run_demo` runs a seat reservation with a late result twice, without and with fencing. It prints each step as it
+happens, and then the checks against the log.
+"""
 
 import json
 import sys
@@ -32,16 +36,13 @@ class Teller:
         self._call_id: str | None = None
 
     def say(self, line: str = "", style: str = "") -> None:
-        """Print a line."""
         if not self._quiet:
             self._console.print(Text(line, style))
 
     def progress(self, line: str) -> None:
-        """Print the progress during a wait."""
         self._console.print(Text(f"{line} ...", "dim"))
 
     def scene(self, title: str, about: str) -> None:
-        """Print the head of a half."""
         self.say()
         self.say(title, "bold")
         self.say(about)
@@ -50,7 +51,7 @@ class Teller:
         self._call_id = None
 
     def step(self, step: SceneStep) -> None:
-        """Print a step."""
+        """Print a step as a table row, or as two lines on a narrow terminal."""
         if step.call_id != self._call_id:
             self._call_id = step.call_id
             self.say(_row(["", f"call {step.call_id}", "", "", "", ""]), "dim")
@@ -64,7 +65,6 @@ class Teller:
         self.say(f"      {place and place + ', '}seat {cells[4]}, record {cells[5]}", "dim")
 
     def checks(self, checks: Sequence[Check]) -> None:
-        """Print sentences, each marked as true or false."""
         for check in checks:
             self.say(f"  {'yes' if check.holds else 'NO '}  {check.text}", "" if check.holds else "bold red")
 
@@ -74,8 +74,7 @@ def _row(cells: Sequence[str]) -> str:
 
 
 def show(settings: Settings, *, keep: bool, as_json: bool) -> int:
-    """Run the demo. Returns 0 if the log proves the claims, otherwise 1. Raises EpochfenceError and
-    stage.Interrupted."""
+    """Return exit code 0 if all checks pass, otherwise 1. Raises EpochfenceError or Interrupted."""
     teller = Teller(quiet=as_json)
     with interruptible(), provide_cluster(settings, teller.progress) as cluster:
         evidence = _run(settings, cluster, keep, teller)

@@ -1,4 +1,4 @@
-"""Lets a user interrupt the demo safely, and gives it a topic prefix of its own."""
+"""Signal handling that lets the demo clean up when interrupted, and a unique topic prefix for each run."""
 
 import asyncio
 import signal
@@ -15,7 +15,7 @@ _LOOK_S = 0.05
 
 
 class Interrupted(KeyboardInterrupt):
-    """A signal to end the demo. `number` is the signal."""
+    """The demo received a stop signal."""
 
     def __init__(self, number: int) -> None:
         super().__init__(number)
@@ -24,10 +24,10 @@ class Interrupted(KeyboardInterrupt):
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Raise Interrupted at the first signal to end. Later signals wait until everything is cleaned up.
+    """Raise Interrupted on the first stop signal, and ignore further ones until the block exits.
 
-    Users press Ctrl-C twice. Without this, the second signal would stop the clean-up and leave a processor or a broker
-    behind. The clean-up takes a limited time.
+    Otherwise a second Ctrl-C would abort the cleanup and leave a processor or broker running. The cleanup time is
+    bounded.
     """
 
     def first(number: int, frame: FrameType | None) -> None:
@@ -44,10 +44,10 @@ def interruptible() -> Iterator[None]:
 
 
 def act(acts: Coroutine[Any, Any, None]) -> None:
-    """`asyncio.run` within `interruptible`. A signal cancels the coroutine, and Interrupted is raised at its end.
+    """Like `asyncio.run`, for use inside `interruptible`. A signal cancels the coroutine and is re-raised afterwards.
 
-    If it were raised at once, it could hit the event loop between two lines. Then a callback would be lost, and the
-    clean-up would wait for it for ever. asyncio would also report it a second time.
+    Raising Interrupted straight from the handler could interrupt the event loop's own code and lose a callback, which
+    would hang the cleanup. asyncio would also log the exception a second time.
     """
     struck: list[int] = []
     before = {number: signal.signal(number, lambda number, _: struck.append(number)) for number in _SIGNALS}
@@ -73,5 +73,4 @@ async def _unless(struck: list[int], acts: Coroutine[Any, Any, None]) -> None:
 
 
 def own_prefix(settings: Settings) -> str:
-    """A unique prefix that begins with the one in the settings."""
     return f"{settings.topic_prefix}demo-{uuid.uuid4().hex[:6]}."

@@ -1,4 +1,8 @@
-"""The common parts of both halves: the calls, the delays, and the application's conclusions."""
+"""The two demo calls, their timing, and the application that records their reservations.
+
+The naive scenario calls `write_reservation` for every result or compensation. The fenced scenario goes through
+`apply_decision`, which writes only what the processor has committed.
+"""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -11,21 +15,21 @@ from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Verd
 DEADLINE_MS = 800
 _QUICK_CALL_DEADLINE_MS = 30_000
 SLOW_ANSWER_MS = 1_600
-"""The slow tool's answer takes at least this time, and waits until the release of the seat is recorded. So it is late
-on every machine. Nothing else in the demo is arranged."""
+"""The minimum delay of the slow tool's result.
+
+The tool also waits until the seat's release is recorded, so the result is late on any machine. Nothing else is staged.
+"""
 TOOL = "reserve-seat"
 
 
 class DemoCall(NamedTuple):
-    """A call of the demo."""
-
     call_id: str
     seat: str
     tool_is_slow: bool
 
     @property
     def deadline_ms(self) -> int:
-        """The quick call must be in time also on a busy machine, and with connections that are still opening."""
+        """The quick call gets a long deadline, to allow for a busy machine and for connection setup."""
         return DEADLINE_MS if self.tool_is_slow else _QUICK_CALL_DEADLINE_MS
 
 
@@ -35,7 +39,6 @@ CALLS = {call.call_id: call for call in (IN_TIME, LATE)}
 
 
 def conclude(journal: SceneJournal, world: World, decision: Decision) -> None:
-    """The application's conclusion from a committed decision."""
     if decision.verdict is Verdict.COMMIT:
         by_result = decision.committed_by is CommittedBy.RESULT
         held = by_result and decision.committed_outcome is Outcome.SUCCESS
@@ -45,14 +48,13 @@ def conclude(journal: SceneJournal, world: World, decision: Decision) -> None:
 
 
 def write(journal: SceneJournal, world: World, call_id: str, record: ReservationState) -> None:
-    """Write the application's record of a reservation."""
     ghost = world.seen_by(call_id)._replace(record=record).is_ghost
     what = f"writes {record}{': a ghost write' if ghost else ''}"
     journal.tell(call_id, "application", what, act=lambda: world.write_record(call_id, record))
 
 
 def writes(journal: SceneJournal, call_id: str, times: int) -> Callable[[], bool]:
-    """Whether the application has written about the call this many times."""
+    """Return a predicate that is true once the application has recorded `min_steps` steps for the call."""
 
     def seen() -> bool:
         return sum(step.who == "application" and step.call_id == call_id for step in journal.steps) >= times

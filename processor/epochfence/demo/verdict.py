@@ -1,5 +1,8 @@
-"""The result: whether the ghost write happened without the fence, and whether the log proves that it did not with
-it."""
+"""The demo's final checks: a ghost write must occur without fencing, and must not occur with it.
+
+Call 6 reserves a seat on time. Call 7 times out, is compensated, and then reports success. A ghost write is the
+application recording that freed seat as held. `Proof` is the result of verifying the fenced scenario's log.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,7 +15,7 @@ from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reas
 
 
 class Check(NamedTuple):
-    """A sentence and whether it is true."""
+    """A statement to display, and whether it is true."""
 
     text: str
     holds: bool
@@ -20,7 +23,7 @@ class Check(NamedTuple):
 
 @dataclass(frozen=True)
 class Evidence:
-    """The results of both halves, from the topics and the world."""
+    """The final seat states of both scenarios, and the fenced scenario's log."""
 
     naive: Sight
     """Call 7 without the fence."""
@@ -29,17 +32,16 @@ class Evidence:
     late: Sight
     """Call 7 with the fence."""
     decisions: Sequence[Decision]
-    """All decisions of the fenced half."""
     proof: Proof
 
     @property
     def naive_check(self) -> Check:
-        """The half without epochs must show a ghost write."""
+        """The check that the naive scenario produced a ghost write."""
         return Check(f"the record says {self.naive.record}, and the seat is {seat(self.naive)}", self.naive.is_ghost)
 
     @property
     def story(self) -> list[Check]:
-        """Checks of the two calls in the log, and of the world."""
+        """Checks on the decisions and final seat states of the two fenced calls."""
         six = [decision for decision in self.decisions if decision.call_id == "6"]
         seven = [decision for decision in self.decisions if decision.call_id == "7"]
         commit = next((decision for decision in seven if decision.verdict is Verdict.COMMIT), None)
@@ -67,17 +69,15 @@ class Evidence:
 
     @property
     def claims(self) -> list[Check]:
-        """The claims of `audit verify` about every record."""
+        """The log-wide checks of `audit verify`."""
         return [Check(claim.text, self.proof.verdict_on(claim) == "yes") for claim in CLAIMS]
 
     @property
     def proven(self) -> bool:
-        """Whether the ghost write happened without the fence, and neither the log nor the world has one with it."""
         told = all(check.holds for check in (self.naive_check, *self.story, *self.claims))
         return told and self.proof.holds and self.proof.complete
 
     def to_json(self) -> dict[str, Any]:
-        """The result as JSON data."""
         return {
             "proven": self.proven,
             "naive": {**_sight(self.naive), "ghost_write": self.naive.is_ghost},
@@ -88,7 +88,6 @@ class Evidence:
 
 
 def seat(sight: Sight) -> str:
-    """The state of the seat in a word."""
     return "held" if sight.seat_is_held else "free"
 
 
@@ -97,6 +96,7 @@ def _sight(sight: Sight) -> dict[str, Any]:
 
 
 def _commits(decisions: Sequence[Decision]) -> list[tuple[int | None, CommittedBy | None]]:
+    """Return the epoch of each commit, and whether a result or a compensation caused it."""
     return [(d.committed_epoch, d.committed_by) for d in decisions if d.verdict is Verdict.COMMIT]
 
 

@@ -1,4 +1,4 @@
-"""The world of the demo: a seat map with the effects, and the application's record of them."""
+"""The demo's in-memory backend: which seats are actually held, and what the application has recorded about them."""
 
 import threading
 from enum import StrEnum
@@ -14,19 +14,19 @@ class ReservationState(StrEnum):
 
 
 class Sight(NamedTuple):
-    """The state of the seat and the record for one call."""
+    """The actual state of a call's seat, alongside the application's record of it."""
 
     seat_is_held: bool
     record: ReservationState
 
     @property
     def is_ghost(self) -> bool:
-        """Whether the record says that a free seat is held. Then no one will ever release it."""
+        """Whether a ghost write occurred: a free seat is recorded as held, and nothing will ever correct that."""
         return self.record is ReservationState.HELD and not self.seat_is_held
 
 
 class World:
-    """A seat for each call. Threads may share it."""
+    """A thread-safe store with one seat per call."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -35,23 +35,21 @@ class World:
         self._records: dict[str, ReservationState] = {}
 
     def hold_seat(self, call_id: str, key: str) -> None:
-        """The tool's effect. A cancelled key is refused, so the compensator's OK is final."""
+        """Reserve the seat, unless the idempotency key was cancelled."""
         with self._lock:
             if key not in self._cancelled:
                 self._held.add(call_id)
 
     def free_seat(self, call_id: str, key: str) -> None:
-        """The compensator's effect. The effect of the key is absent from now on."""
+        """Free the seat and cancel the idempotency key, so that a late request cannot reserve it again."""
         with self._lock:
             self._cancelled.add(key)
             self._held.discard(call_id)
 
     def write_record(self, call_id: str, record: ReservationState) -> None:
-        """Write the application's record."""
         with self._lock:
             self._records[call_id] = record
 
     def seen_by(self, call_id: str) -> Sight:
-        """The state for a call."""
         with self._lock:
             return Sight(call_id in self._held, self._records.get(call_id, ReservationState.NOTHING))
