@@ -1,7 +1,11 @@
-"""A fence around the tools of an agent: see docs/reference/agents.md.
+"""Deduplication, timeouts and undo for the tool calls of an AI agent.
 
-The adapters for frameworks are `epochfence.agents.langchain`, `.pydantic_ai`, `.openai_agents`, `.mcp` and `.fastmcp`.
-Each needs the extra with its name.
+`@fenced` declares a tool and how to undo it. A `Fence` connects the process to the log that records every call. For
+example, with `@fenced(undo=cancel)` on `book`, a retried `book(12)` returns the stored result instead of booking twice,
+and a booking that times out is cancelled. See docs/reference/agents.md.
+
+The framework adapters are the submodules `langchain`, `pydantic_ai`, `openai_agents`, `google_adk`, `mcp` and
+`fastmcp`; each requires the matching extra. `loop` supports hand-written tool loops.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""The interface for the adapter of a framework: see docs/guides/adapters.md."""
+"""Public building blocks for writing a framework adapter. See docs/guides/adapters.md."""
 
 from epochfence.agents.history.missed_calls import ListedCall, Missed, MissedCall
 from epochfence.agents.history.rules import MessageKind, without_notes

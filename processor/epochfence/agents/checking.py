@@ -1,4 +1,9 @@
-"""Finds the stored calls that new code could not undo or would repeat, before its deploy. It runs no tool."""
+"""Pre-deploy check: find logged calls that the new code could not undo, or would run again.
+
+A call can be undone long after it was made, by whichever code is deployed then. Renaming a tool or parameter, or
+changing a type or `key`, can break that. This module compares the logged arguments with the current tool definitions,
+without running any tool.
+"""
 
 import warnings
 from collections import defaultdict
@@ -36,7 +41,7 @@ _NO_CALLS = "The log has no call of this agent, so nothing was checked. Is it th
 
 
 class ToolFinding(NamedTuple):
-    """One way in which a tool does not fit its stored calls. `tool` is their name in the log."""
+    """One incompatibility between a tool and its logged calls. `tool` is the tool name stored in the log."""
 
     tool: str
     why: str
@@ -50,11 +55,13 @@ class ToolFinding(NamedTuple):
 
 @dataclass
 class ToolCheck:
-    """The result of `check_tools`. `calls` is the number of the agent's calls whose effect stands or may stand.
+    """The result of `check_tools`.
 
-    `problems` stop an undo that uses the stored values. `cautions` depend on what the undo does with a new parameter,
-    on whether a default has changed since an older version of epochfence made the call, or on whether a call whose key
-    has changed is repeated. `log_is_empty`: the log has no call of the agent at all, so it may be the wrong log.
+    - `calls`: how many of the agent's calls are, or may be, still in effect.
+    - `problems`: findings that block an undo that uses the stored values.
+    - `cautions`: findings that matter only if the undo reads a new parameter, if a default has changed since an older
+      epochfence release logged the call, or if a call whose key has changed is retried.
+    - `log_is_empty`: the log contains no calls by this agent, so it may be the wrong log.
     """
 
     calls: int = 0
@@ -93,14 +100,14 @@ def check_tools(
     name: str | None = None,
     since: datetime | None = None,
 ) -> ToolCheck:
-    """Compare today's tools with the stored calls whose effect stands or may stand.
+    """Compare the current tools with the logged calls that are, or may be, still in effect.
 
-    `tools`, `name`, and an address or settings as `connection` mean the same as in `Fence.open`. `log` takes the place
-    of `connection`, and comes from `epochfence.audit.open_export`. `since` leaves out the calls that were opened
-    earlier. Of the tools' functions only `key` runs.
+    `tools`, `name` and `connection` (an address or settings) are as in `Fence.open`. To check an export, pass the
+    result of `epochfence.audit.open_export` as `log` instead of `connection`. Calls opened before `since` are skipped.
+    The only tool callback that runs is `key`.
 
-    Raises UsageError if the log has these tools only under another `name`, and the errors of
-    `epochfence.audit.read_decisions`.
+    Raises UsageError if the log has these tools only under a different `name`. Errors from
+    `epochfence.audit.read_decisions` propagate.
 
     Example:
 
@@ -179,7 +186,7 @@ def _decisions(archive: Archive, within: TimeRange) -> Iterator[Decision]:
 
 
 def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) -> list[_StoredCall]:
-    """The calls of all agents, without their transactions and rollbacks."""
+    """Collect the tool calls of all agents, skipping calls that represent transactions or rollbacks."""
     calls: dict[str, _StoredCall] = {}
     undos: dict[str, CallView] = {}
     for decision in decisions:
@@ -220,7 +227,11 @@ def _misfits(tool: FencedTool | None, call_id: str, dispatch: Dispatch) -> list[
 
 
 def _has_another_key(tool: FencedTool, values: dict[str, Any], call_id: str, stored_name: str) -> bool:
-    """Whether the call_id shows that today's tool would not find the call. A later run or a long id shows nothing."""
+    """Return whether the current `key` would map these arguments to a different call_id.
+
+    Returns False if the call_id does not reveal its key, as with a later run of a key or a very long id.
+    """
+    # Build an id from a dummy key and strip the key, leaving the prefix shared by this tool's keyed calls.
     had_key = call_id.startswith(for_business_key(stored_name, "x").removesuffix("x"))
     if tool.key is None:
         return had_key
@@ -233,7 +244,10 @@ def _has_another_key(tool: FencedTool, values: dict[str, Any], call_id: str, sto
 
 
 def _check_old_states(calls: list[_StoredCall], tools: Mapping[str, FencedTool], decisions: Iterable[Decision]) -> None:
-    """Add the misfits of the values of `before`. They stand in ledgers, so this reads the decisions a second time."""
+    """Add a mismatch to each call whose stored `before` value can no longer be deserialized.
+
+    Those values are stored in per-call ledgers (append-only lists in the log), so this needs a second pass.
+    """
     with_old_state = [call for call in calls if call.tool in tools and tools[call.tool].before is not None]
     by_ledger = {PREFIX + name_in_log(ledgers.start(call.ref).name): call for call in with_old_state}
     if not by_ledger:

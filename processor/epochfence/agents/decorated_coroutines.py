@@ -1,7 +1,8 @@
-"""Calls an ordinary decorator's wrapper around `async def`, from an event loop that is not the fence's.
+"""Call a sync decorator that wraps an `async def`, from an event loop other than the fence's.
 
-Such a wrapper either runs the coroutine to its end, or passes it on, and only a call shows which. So the caller blocks
-until the wrapper returns. A coroutine then runs in the caller's loop, to which the tool's clients may be bound.
+Such a wrapper either runs the coroutine to completion or returns it, and the only way to find out is to call it. The
+caller therefore blocks until the wrapper returns. A returned coroutine then runs on the caller's loop, because the
+tool's clients may be bound to that loop.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from epochfence.clients.function_runner import OfLoop
 
 
 def call_wrapper(call: FencedCall, body: Callable[[RunningCall], Any], loop: asyncio.AbstractEventLoop) -> Any:
-    """The answer, or a coroutine for it if the wrapper has returned one. `loop` is the caller's. Raises NotDone."""
+    """Return the tool's result, or a coroutine for it if the wrapper returned an awaitable. Raises NotDone."""
     passed_on = Future[None]()
 
     def body_for_loop(running: RunningCall) -> Any:
@@ -26,7 +27,8 @@ def call_wrapper(call: FencedCall, body: Callable[[RunningCall], Any], loop: asy
         if not inspect.isawaitable(work):
             return work
         call.tool.returns_awaitable = True
-        with suppress(InvalidStateError):  # in a retry
+        # On a retry, the future is already resolved.
+        with suppress(InvalidStateError):
             passed_on.set_result(None)
         return OfLoop(lambda _: work, loop)(None)
 

@@ -1,4 +1,8 @@
-"""The decorator `fenced`."""
+"""The `@fenced` decorator.
+
+It validates its options up front and stores them in a `FencedTool`. On each call, the wrapper finds an open `Fence`
+that has the tool and delegates to it.
+"""
 
 import inspect
 import math
@@ -41,7 +45,7 @@ Function = TypeVar("Function")
 
 
 class _Default(int):
-    """A default that `help` shows as its number. Its identity tells it from the same number that an author states."""
+    """A default that `help` displays as a number, but that `is` can distinguish from an explicit value."""
 
 
 _DEFAULT_SETTLE = _Default(SETTLE_MS // 1000)
@@ -96,24 +100,26 @@ def fenced(
     in_doubt: InDoubt = "undo",
     max_attempts: int | None = None,
 ) -> Any:
-    """Put a tool behind the fence. For a framework, the function keeps its name, parameters and docstring.
+    """Run a tool's calls through the fence. The function keeps its name, signature and docstring.
 
-    - `undo`: removes the effect of a call. It may be called more than once. None: the call is escalated instead.
-    - `timeout`, `max_timeout`: seconds until the call is given up, without heartbeats and with them.
-    - `settle`: seconds after the deadline in which a request can still land. The undo runs again after them.
-    - `key`: a parameter's name, a tuple of names, or a function of the dict of all arguments. Calls with one key are
-      one call, while the log remembers it.
-    - `no_effect`: exception classes and predicates, such as `is_refusal`, that say that the tool did nothing.
-    - `refused`: a test of the answer that says the same.
-    - `idempotent`: the function may start again for the same call, because it sends `this_call().uuid` as its key.
-    - `resource`: gives the names of what the call changes. Calls on one resource run one after another.
-    - `before`: reads the old state when the call has its resources. Its value is `undo.before`.
-    - `lookup`: gets what an undo gets, and returns the answer that was lost, or None.
-    - `labels`: gives the labels of a call. `unlogged`: parameters that never reach the log. `name`: its name there.
-    - `was`: an earlier name of the tool, or several. The tool takes over their calls, keys and undos.
-    - `in_doubt`: with "finish", a call that is late or has raised is finished, and not undone: by its late answer, by
-      `lookup`, or by another try if it is `idempotent`. The caller waits for up to `max_timeout`.
-    - `max_attempts`: the most starts of the tool for one call, the first included. By default only time limits them.
+    - `undo`: reverses a call's effect, and may run more than once. With None, the call is escalated to an operator.
+    - `timeout`: seconds until the call is aborted. Heartbeats can extend it up to `max_timeout`.
+    - `settle`: seconds after the deadline during which a request may still take effect. The undo runs again afterwards.
+    - `key`: a parameter name, a tuple of names, or a function of the arguments dict. Calls with the same key are
+      deduplicated for as long as the log retains the call.
+    - `no_effect`: exception classes and predicates, such as `is_refusal`, for errors that prove the tool did nothing.
+    - `refused`: a predicate for return values that prove the same.
+    - `idempotent`: the function is safe to retry, because it sends `this_call().uuid` as an idempotency key.
+    - `resource`: returns the names of the data that the call modifies. Calls on the same resource run one at a time.
+    - `before`: reads the prior state once the call holds its resources. The undo receives it as `undo.before`.
+    - `lookup`: searches the backend for a lost result. Takes an `Undo`, and returns the result or None.
+    - `labels`: returns the call's labels.
+    - `unlogged`: parameters that are never written to the log.
+    - `name`: the tool's name in the log.
+    - `was`: one or more former names, whose calls, keys and undos this tool inherits.
+    - `in_doubt`: "finish" completes a call that timed out or raised, instead of undoing it, using its late result,
+      `lookup`, or a retry if it is `idempotent`. The caller waits up to `max_timeout`.
+    - `max_attempts`: the maximum number of attempts per call, including the first. By default only time limits them.
 
     Example:
 
@@ -189,7 +195,7 @@ def _warn_of_default_settle(tool: object) -> None:
 
 
 def _refuse_options_that_double_effects(idempotent: object, no_effect: tuple[object, ...]) -> None:
-    """A finishing tool runs again on the word of these options, so each must say exactly what is meant."""
+    """Be strict, because `in_doubt="finish"` retries based on these options and a mistake would duplicate effects."""
     if not isinstance(idempotent, bool):
         raise UsageError(f"idempotent is {idempotent!r:.40}: write idempotent=True or idempotent=False")
     for error in no_effect:
@@ -228,7 +234,6 @@ def _ms(option: str, seconds: float) -> int:
 
 
 def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: str | None) -> None:
-    """Check the functions now. At the first undo it would be too late."""
     if name is not None:
         must_be(str, name=name)
     if of_arguments["before"] is not None and of_arguments["resource"] is None:
@@ -274,6 +279,7 @@ def _behind_the_fence(tool: FencedTool) -> Any:
     check_against_parameters(tool)
     check_callback(tool, "undo", tool.undo)
     check_callback(tool, "lookup", tool.lookup)
+    # PENDING_EXECUTION is set by the legacy `Fence.run`, which has already opened the call.
     if inspect.iscoroutinefunction(function):
 
         @wraps(function)
@@ -298,6 +304,7 @@ def _behind_the_fence(tool: FencedTool) -> Any:
 
 
 def _fence_of(tool: FencedTool) -> FenceInterface | Recorded:
+    """Return the call's handler: a result being replayed, the enclosing fence, a test override or the newest fence."""
     if (recorded := RECORDED.get()) is not None and recorded.has(tool):
         return recorded
     site = current()

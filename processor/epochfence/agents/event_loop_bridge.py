@@ -1,4 +1,9 @@
-"""The way from a caller's thread or event loop to the core, which runs in the event loop of its fence."""
+"""Submit work to a fence's call runtime (`Calls`) from any thread or event loop.
+
+The runtime may only be used on the event loop that opened the fence. Connection failures are converted to
+FenceAwayError ("the log is unavailable"). That error and SupersededError must end the agent's run, so they are also
+recorded on the enclosing model calls in case a tool or sub-agent swallows them.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Coroutine
@@ -20,19 +25,18 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True)
 class CoreHandle:
-    """The core of a fence, for callers in any thread and event loop of its process."""
+    """A fence's runtime, the event loop that owns it, and the state shared by the fence's calls."""
 
     calls: Calls
     home: Home
     calls_outside: dict[object, Counter[str]] = field(default_factory=dict)
-    """For each open transaction: how often each tool was called outside of any site since its start."""
+    """Per open transaction, how often each tool has been called outside any step, tool or transaction."""
     callers_of_keys: Counter[str] = field(default_factory=Counter)
-    """The number of callers that wait for each key."""
     steps: StepOutcomes = field(default_factory=StepOutcomes)
     show_errors: bool = True
 
     def soon(self, function: Callable[[], object]) -> None:
-        """Call a function in the fence's event loop, before any work that is handed over later."""
+        """Run `function` on the fence's event loop, ahead of any work submitted later."""
         if running_loop() is self.home.loop:
             function()
             return
@@ -48,7 +52,7 @@ class CoreHandle:
             )
 
     async def do(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
-        """Await work in the fence's event loop. Raises FenceAwayError with this name if the log does not answer."""
+        """Run a coroutine on the fence's event loop and await it. `operation` is used in error messages."""
         self.require_this_process()
         try:
             return await self.home.do(work())
@@ -59,7 +63,7 @@ class CoreHandle:
             raise
 
     def wait_for(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
-        """Block until work in the fence's event loop has ended. Raises MisplacedError in that loop itself."""
+        """Blocking version of `run`. Raises MisplacedError on the fence's own loop, where it would deadlock."""
         self.require_this_process()
         if running_loop() is self.home.loop:
             raise MisplacedError(
@@ -77,7 +81,6 @@ class CoreHandle:
 
 
 def _report_away(name: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
-    """Make the error for the caller, and note it for the model's calls around."""
     away = FenceAwayError(f"{name}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}")
     call_sites.note_fatal(away)
     return away

@@ -1,6 +1,6 @@
-"""A fence for the tools of a FastMCP server.
+"""Adapter for FastMCP servers.
 
-Add middleware that retries before this one. `epochfence.agents.mcp` says how a client repeats a request.
+Register retry middleware before `FenceMiddleware`. See `epochfence.agents.mcp` for how clients retry safely.
 
 Example:
 
@@ -71,13 +71,12 @@ else:
 
 @dataclass(frozen=True)
 class _ServedCall:
-    """A call that the server runs. `made` counts the calls that its tool has made through the server."""
+    """A call in progress. `nested_counts` counts, by digest, the calls that its tool made through the server."""
 
     request: object
     server: object
     call: ModelCall
     is_inside: bool
-    """Whether a tool has made the call, and not the client."""
     made: Counter[str] = field(default_factory=Counter)
 
 
@@ -85,7 +84,7 @@ _RUNNING: ContextVar[_ServedCall | None] = ContextVar("epochfence_fastmcp_call",
 
 
 class FenceMiddleware(Middleware):
-    """Fences the tools that the fence was opened with. Other tools run without a fence."""
+    """Fences the tools passed to `Fence.open`. Other tools run unfenced."""
 
     def __init__(self, fence: Fence) -> None:
         self._fence = fence
@@ -93,7 +92,7 @@ class FenceMiddleware(Middleware):
     async def on_call_tool(
         self, context: MiddlewareContext[CallToolRequestParams], call_next: CallNext[CallToolRequestParams, ToolResult]
     ) -> ToolResult:
-        """Run a client's call of a tool in the fence, and append the notes of its conversation to the answer."""
+        """Run a tool call through the fence, and append the conversation's rollback notices to the result."""
         params = context.message
         here = context.fastmcp_context
         sent = None if here is None else here.request_context
@@ -114,7 +113,8 @@ class FenceMiddleware(Middleware):
         except NotDone as error:
             if error.is_without_effect and error.__cause__ is not None:
                 if outer is not None:
-                    outer.made[_digest_of(call)] -= 1  # its retry is the same call
+                    # Undo the count, so that a retry gets the same identity.
+                    outer.made[_digest_of(call)] -= 1
                 raise ToolError(str(error)) from error.__cause__  # RetryMiddleware looks at the cause
             result = ToolResult(str(error), is_error=True)
         finally:
@@ -124,13 +124,17 @@ class FenceMiddleware(Middleware):
         return result
 
     async def _refuse_a_task_without_a_key(self, name: str, here: Context) -> None:
-        """Each request makes a new task, whose worker cannot read `_meta`. A repetition would have a second effect."""
+        """Reject a request's idempotency key if the tool would run as a background task and has no `key` option.
+
+        Every request creates a new task, whose worker cannot read `_meta`, so a retry would duplicate the effect.
+        """
         if not _may_become_a_task(here):
             return
         tool: Any = await here.fastmcp.get_tool(name)
         if tool is None or not tool.task_config.supports_tasks():
             return
-        while getattr(tool, "_server", None) is not None:  # of a mounted server
+        # Follow mounted servers down to the original tool.
+        while getattr(tool, "_server", None) is not None:
             tool = await tool._server.get_tool(tool._original_name)
         fenced = self._fence.tool_of(tool)
         if fenced is not None and fenced.key is None:
@@ -141,11 +145,13 @@ class FenceMiddleware(Middleware):
 
 
 _TASKS: WeakKeyDictionary[object, call_sites.CallSite] = WeakKeyDictionary()
-"""The site of each delivery of a background task."""
 
 
 def _place_of_task(fence: FenceInterface) -> call_sites.CallSite | None:
-    """No middleware runs in a worker. A task's id is the same in each delivery, and after each question."""
+    """Supply the call site (the source of call identities) in a background worker, where middleware does not run.
+
+    It is based on the task id, which is stable across redeliveries and requests for input.
+    """
     tasks = sys.modules.get(_MODULE_OF_TASKS)
     if tasks is None or (task := tasks.get_task_context()) is None:
         return None
@@ -159,7 +165,7 @@ call_sites.SITE_FINDERS.append(_place_of_task)
 
 
 def _is_mounted(call: ModelCall, outer: ModelCall) -> bool:
-    """Whether a server has passed its call on to a server that it mounts, which has this middleware too."""
+    """Return whether `call` is `parent` forwarded to a mounted server, which strips the name's prefix."""
     return call.arguments == outer.arguments and f"_{outer.name}".endswith(f"_{call.name}")
 
 
@@ -168,9 +174,9 @@ def _digest_of(call: ModelCall) -> str:
 
 
 def _inside(outer: _ServedCall, server: object, call: ModelCall, may_come_again: bool) -> ModelCall:
-    """A call that a tool makes through its server. It is known by its tool, its arguments and its occurrence.
+    """Identify a call that a tool makes through its server by parent, tool, arguments and occurrence.
 
-    Version 0.2.0 gave it the identity of a client's own request, so only the first one of a request could run.
+    Version 0.2.0 identified it like a client request, so only the first occurrence can exist under that identity.
     """
     site = _digest_of(call)
     occurrence = outer.made[site]

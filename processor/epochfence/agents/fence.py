@@ -1,4 +1,12 @@
-"""The fence of one process: it connects Python functions and agent frameworks to the core in `epochfence.calls`."""
+"""`Fence`: the entry point that connects an agent's tools to the log.
+
+The call runtime (`Calls`) does the work on a single event loop. `Fence` opens it and offers async and blocking methods
+that any thread may use: steps and rollbacks for applications, `around` and `missed` for framework adapters, and
+`call_function` for the `@fenced` wrapper.
+
+`NotDone` means that a call produced no result; its message is written for the model. `FenceAwayError` means that the
+log is unavailable. `TakenBack` is a rollback report. A bookmark is an opaque position in a conversation.
+"""
 
 import asyncio
 import inspect
@@ -86,9 +94,9 @@ class Options(TypedDict, total=False):
 
 
 class Fence(WholeRuns):
-    """The fence of one process. Threads and event loops may share it.
+    """Runs fenced tools and records their calls in the log. Safe to share between threads and event loops.
 
-    Make one with `open`, or with `start` in a program without an event loop.
+    Create it with `open`, or with `start` in a program without an event loop.
 
     Example:
 
@@ -112,7 +120,7 @@ class Fence(WholeRuns):
         self, core: CoreHandle, agent: str, tools: dict[str, FencedTool], owners: Mapping[str, object]
     ) -> None:
         self.tools = tools
-        """Name -> tool."""
+        """The tools by name."""
         self._core = core
         self._agent = agent
         self._owners = owners
@@ -120,7 +128,7 @@ class Fence(WholeRuns):
         self._in_core = {name: with_earlier_names(tool, agent)[0] for name, tool in tools.items()}
         self._close: Callable[[], None] | None = None
         self._is_left_open = False
-        """Whether `start` has opened the fence, no `with` closes it, and no call has looked at the host yet."""
+        """Set by `start` unless used in a `with`. The first call then warns if the host may skip closing the fence."""
 
     # ---- open and close -----------------------------------------------------------------------------------------
 
@@ -139,24 +147,25 @@ class Fence(WholeRuns):
         close_timeout: float | None = None,
         show_errors: bool = True,
     ) -> "AsyncIterator[Fence]":
-        """Open a fence around all fenced functions of the program. So it can also undo the calls of earlier processes.
+        """Open a fence. Pass all of the program's fenced tools, so that it can also undo earlier processes' calls.
 
-        - `tools`: fenced functions, or a framework's tool objects around them.
-        - `connection`: a connection of `epochfence.clients`, or an argument for its `connect`, such as
-          `file:agent.epochfence` for a log in a file on this machine.
-        - `journal`: the path of a file that the next start uses again, or a journal of `epochfence.clients`.
-        - `name`: the same for all processes of one agent. Two agents that share a log need different names.
-        - `answer_timeout_ms`: time to wait for a log that does not answer.
-        - `wait_timeout_ms`: time that a call waits for earlier calls on its resource.
-        - `on_attention`: gets the `epochfence.stories.Story` of each call that needs an operator, at least once.
-        - `close_timeout`: the most seconds for the close. Another replica or the next start does what is left. Without
-          it, the close waits for running tools, and for up to a minute for the undos.
-        - `show_errors`: False shows a model only the class of an exception that `no_effect` does not declare.
+        - `tools`: fenced functions, or framework tool objects that wrap them.
+        - `connection`: a connection from `epochfence.clients`, or an argument for its `connect`, such as
+          `file:agent.epochfence` for a local file log.
+        - `journal`: a file path that is reused across restarts, or a journal from `epochfence.clients`.
+        - `name`: the agent's name, shared by all its processes. Agents that share a log need different names.
+        - `answer_timeout_ms`: how long to wait for an unresponsive log.
+        - `wait_timeout_ms`: how long a call waits for earlier calls on the same resource.
+        - `on_attention`: called at least once with the `epochfence.stories.Story` of each call that needs an operator.
+        - `close_timeout`: the time limit for closing, in seconds. Another replica or the next start picks up unfinished
+          work. By default, closing waits for running tools, and up to a minute for undos.
+        - `show_errors`: if False, the model sees only the class of exceptions not declared in `no_effect`.
 
-        Raises UsageError if a function is not under `fenced`, or if its `undo` is missing.
+        Raises UsageError if a function is not decorated with `fenced`, or has no `undo`.
         """
         _check_close_timeout(close_timeout)
-        limit_wait_at_exit(None)  # the limit of an earlier fence does not hold for this one's tools
+        # Clear any exit timeout left by a previous fence.
+        limit_wait_at_exit(None)
         declared, owners = declared_tools(tools)
         agent = "" if name is None else f"{name}/"
         in_core = [each for tool in declared.values() for each in with_earlier_names(tool, agent)]
@@ -167,7 +176,8 @@ class Fence(WholeRuns):
             limits = {"answer_timeout_ms": answer_timeout_ms, "wait_timeout_ms": wait_timeout_ms}
             named: dict[str, Any] = {"name": name or "agent", "agent": agent, "on_attention": on_attention, **limits}
             opening = Calls.open(opened, in_core, journal=journal, **named)
-            # This is removed last, because a tool that still runs at the end may make inner calls.
+            # Entered before the runtime so that it unwinds after it: tools still running at shutdown must be able to
+            # find this fence for their nested calls.
             listed = stack.enter_context(ExitStack())
             calls = await stack.enter_async_context(opening)
             fence = cls(CoreHandle(calls, Home(), show_errors=show_errors), agent, declared, owners)
@@ -187,10 +197,9 @@ class Fence(WholeRuns):
 
     @classmethod
     def start(cls, tools: Iterable[object], **options: Unpack[Options]) -> "Fence":
-        """Open a fence in a program without an event loop. It takes the same options as `open`. It runs in its own
-        thread.
+        """Open a fence on a background thread, for programs without an event loop. Takes the options of `open`.
 
-        Use it as a context manager, or call `close`. Otherwise it closes when the program ends.
+        Use it as a context manager, or call `close`. Otherwise it closes at exit.
         """
         with ExitStack() as stack:
             loop = stack.enter_context(event_loop())
@@ -207,13 +216,13 @@ class Fence(WholeRuns):
         return fence
 
     async def _record_step_outcomes(self) -> None:
-        """If this fails, the next process only tells the model of calls that it knows already."""
+        """Record which step results were delivered. A failure only causes redundant notices to the model later."""
         with suppress(EpochfenceError, TimeoutError):
             async with timeout(_RECORDING_S):
                 await self._core.steps.record(self._core.calls.log, self._agent)
 
     def close(self) -> None:
-        """Close a fence that `start` has opened. In a forked child it does nothing."""
+        """Close a fence created by `start`. Does nothing in a forked child."""
         close = self._close
         self._close = None
         if close is not None and self._core.home.is_this_process:
@@ -229,7 +238,7 @@ class Fence(WholeRuns):
         self.close()
 
     def health(self) -> Health:
-        """Whether calls can start, and how much work is open. It answers at once and without I/O, in any thread."""
+        """Report whether calls can start and how much work is pending. Thread-safe, and does no I/O."""
         health = self._monitor.health()
         if not self._core.home.is_this_process:
             return replace(health, ready=False, reason="the fence was opened before this process was forked")
@@ -246,14 +255,14 @@ class Fence(WholeRuns):
         repeats: Literal["same", "new"] = "same",
         on_cancel: Literal["leave", "undo"] = "leave",
     ) -> AbstractContextManager[None]:
-        """Call fenced functions in this block as usual.
+        """Return a context manager that gives the fenced calls inside it a stable identity.
 
-        `scope`: the conversation or run. `step`: the model's message in it. `tool_call_id`: from the model. A block
-        with the same three values finds its calls by their tools and arguments, in every process. An equal call within
-        the block is the same call. With `repeats="new"` it is a call of its own.
+        `scope` identifies the conversation or run, `step` the model message, and `tool_call_id` the model's tool call.
+        If the block runs again with the same three values, in any process, its calls are matched to the logged ones by
+        tool and arguments. Identical calls within one block are deduplicated, unless `repeats="new"`.
 
-        If the block is cancelled, its open calls go on, and a repeated block gets their answers. With
-        `on_cancel="undo"` they are given up.
+        If the block is cancelled, its running calls continue and a retry of the block gets their results. With
+        `on_cancel="undo"` they are aborted instead.
         """
         if on_cancel not in ("leave", "undo"):
             raise UsageError(f'on_cancel is {on_cancel!r:.60}: it must be "leave" or "undo"')
@@ -263,14 +272,14 @@ class Fence(WholeRuns):
         return call_sites.in_step(self, identity, repeats=repeats == "same", undo_if_cancelled=on_cancel == "undo")
 
     def transaction(self, name: str, *, timeout: float = 60, covers_reader: bool | None = None) -> TransactionBlock:
-        """A block for `with` or `async with`. An exception, the deadline or a crash undoes its calls, newest first.
+        """Return a `with` or `async with` block whose calls are undone, newest first, on error, timeout or crash.
 
-        A block with the name of one that has ended well gets that one's answers. A block that misses its `timeout`, in
-        seconds, raises NotDone.
+        Reusing the name of a committed transaction replays its results. Exceeding `timeout` (in seconds) raises
+        NotDone.
 
-        `covers_reader` is for a generator that yields within the block. True: the code that drives the generator is
-        within the transaction, as for a dependency. False: it is outside, as for a stream. By default known injectors
-        get True, and other code gets False and a warning if it calls a fenced tool.
+        `covers_reader` applies to a generator that yields inside the block. If True, the generator's consumer is part
+        of the transaction, as with an injected dependency. If False, it is not, as with a stream. The default is True
+        for known dependency injectors. Other consumers get False, and a warning if they call a fenced tool.
         """
         if covers_reader is not None and not isinstance(covers_reader, bool):
             raise UsageError(f"covers_reader is {covers_reader!r:.60}: it must be True or False")
@@ -280,17 +289,18 @@ class Fence(WholeRuns):
         return TransactionBlock(self, self._core, name, int(timeout * 1000), covers_reader)
 
     async def undo(self, call_id: str) -> TakenBack:
-        """Undo a call in any state, once, with its inner calls. Returns what was undone, and what was not.
+        """Undo a call and its nested calls once, whatever their state, and report what was and was not undone.
 
-        It waits while the undo fails. If this is cancelled, the undo goes on.
+        Keeps waiting while a failing undo is retried. Cancelling this coroutine does not stop the undo.
         """
         return await self._core.do(self._undo(call_id), "fence.undo")
 
     def undo_blocking(self, call_id: str) -> TakenBack:
-        """`undo` for a program without an event loop."""
+        """Blocking version of `undo`."""
         return self._core.wait_for(self._undo(call_id), "fence.undo_blocking")
 
     def _undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
+        """Capture the enclosing calls in the caller's context, before switching to the fence's loop."""
         return partial(self._core.calls.undo, call_id, asking=call_sites.tools_around(self))
 
     async def rollback(
@@ -301,13 +311,13 @@ class Fence(WholeRuns):
         bookmark: str | None = None,
         after_turn: TurnId | EllipsisType | None = ...,
     ) -> TakenBack:
-        """Undo the calls of a conversation, newest first: all, those `after` a call_id, or those after a bookmark.
+        """Undo a conversation's calls, newest first: all of them, or those after a call_id (`after`) or `bookmark`.
 
-        `after_turn` is for Edit and Regenerate: the id of the newest chat turn to keep, or None to keep no turn. An
-        unknown id raises UsageError. It also supersedes the conversation's exclusive run.
+        `after_turn` supports a chat UI's Edit and Regenerate. Pass the id of the last turn to keep, or None to keep
+        none; an unknown id raises UsageError. This also supersedes the conversation's exclusive run.
 
-        See `undo`. Any replica finishes the rollback. A tool that asks for it is not undone itself. Raises
-        UnknownConversationError.
+        Waits like `undo`, and any replica can complete the rollback. A tool that requests a rollback is not undone
+        itself. Raises UnknownConversationError.
         """
         return await self._core.do(self._rollback(conversation, after, bookmark, after_turn), "fence.rollback")
 
@@ -319,7 +329,7 @@ class Fence(WholeRuns):
         bookmark: str | None = None,
         after_turn: TurnId | EllipsisType | None = ...,
     ) -> TakenBack:
-        """`rollback` for a program without an event loop."""
+        """Blocking version of `rollback`."""
         return self._core.wait_for(self._rollback(conversation, after, bookmark, after_turn), "fence.rollback_blocking")
 
     def _rollback(
@@ -333,11 +343,11 @@ class Fence(WholeRuns):
         return partial(self._core.calls.rollback_after_turn, conversation, after_turn, asking)
 
     async def calls_of(self, conversation: str) -> list[ListedCall]:
-        """The calls of a conversation that the log remembers, oldest first."""
+        """Fetch a conversation's unexpired calls, oldest first."""
         return await self._core.do(partial(self._calls_of, conversation), "fence.calls_of")
 
     def calls_of_blocking(self, conversation: str) -> list[ListedCall]:
-        """`calls_of` for a program without an event loop."""
+        """Blocking version of `calls_of`."""
         return self._core.wait_for(partial(self._calls_of, conversation), "fence.calls_of_blocking")
 
     async def _calls_of(self, conversation: str) -> list[ListedCall]:
@@ -348,10 +358,10 @@ class Fence(WholeRuns):
     def _by_name_in_log(self) -> dict[str, FencedTool]:
         return {self.in_log(name): tool for tool in self.tools.values() for name in (tool.name, *tool.was)}
 
-    # ---- for the adapters -----------------------------------------------------------------------------------------
+    # ---- adapter interface -------------------------------------------------------------------------------------------
 
     def tool_of(self, given: object) -> FencedTool | None:
-        """The fenced tool for a function, a framework's tool object or a name. None if this fence does not have it."""
+        """Find this fence's tool by function, framework tool object or name. Return None if there is no match."""
         if isinstance(given, str):
             named = (tool for tool in self.tools.values() if given in (tool.function.__name__, *tool.was))
             return self.tools.get(given) or next(named, None)
@@ -361,14 +371,17 @@ class Fence(WholeRuns):
         return None
 
     def in_log(self, tool: str) -> str:
-        """The name of a tool in the log."""
+        """Return a tool's name as stored in the log, such as "shop/book" for the agent "shop"."""
         return self._agent + tool
 
     async def around(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
-        """Let a framework handle a model's tool call, and return its answer. Fenced functions in it get its identity.
+        """Run a framework's `handler` for a model's tool call, and return its result.
 
-        `handler` returns an ErrorAnswer if the framework reports a failure without raising. Raises NotDone with a text
-        for the model. Raises FenceAwayError and SupersededError, also if a sub-agent has hidden them: the run must end.
+        Fenced functions called inside derive their identity from `call`. Calls whose results will not reach the model
+        are rolled back. `handler` must return an ErrorAnswer if the framework reports a failure without raising.
+
+        Raises NotDone with a message for the model. Raises FenceAwayError and SupersededError even if a sub-agent
+        swallowed them, because they must end the run.
         """
         site = call_sites.of_model_call(self, call)
         if site.exclusive_run is not None:
@@ -390,7 +403,7 @@ class Fence(WholeRuns):
             raise await self._core.do(naming, call.name) from not_done.__cause__
 
     def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
-        """`around` for a thread."""
+        """Blocking version of `around`."""
         site = call_sites.of_model_call(self, call)
         if site.exclusive_run is not None:
             self._core.wait_for(partial(self._enter_exclusive_run, site), call.name)
@@ -411,7 +424,10 @@ class Fence(WholeRuns):
             raise self._core.wait_for(naming, call.name) from not_done.__cause__
 
     async def _enter_exclusive_run(self, site: call_sites.CallSite) -> None:
-        """A run that resumes after an approval calls a tool before it asks the model, so it begins here."""
+        """Check that the run has not been superseded, and register it if necessary.
+
+        A run normally registers at its first model request, but one resumed after an approval calls a tool first.
+        """
         call = site.asked[0].call
         assert call.exclusive_run is not None
         call.exclusive_run.raise_if_superseded()
@@ -424,18 +440,18 @@ class Fence(WholeRuns):
         await TurnLog(self._core.calls.log, self._agent, conversation, turn, None).begin_run()
 
     async def missed(self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all) -> Missed:
-        """The news that the model must get before it is asked again: lost calls, and calls that were rolled back.
+        """Fetch what the model must learn before its next request: calls missing from its history, and rollbacks.
 
-        `is_known(tool_call_id, name)` says whether the history has the answer to a call of the model or of a step. By
-        default a step's call after the bookmark is lost unless this process has just returned it, or a process that
-        has closed its fence. Within a sub-agent, only that sub-agent's calls are returned.
+        `is_known(tool_call_id, name)` reports whether the history contains the result of a model's or step's call. By
+        default, a step's call after the bookmark counts as missing unless its result was just returned by this process,
+        or by one that has since closed its fence. Inside a sub-agent, only its own calls are returned.
         """
         return await self._core.do(self._missed(conversation, bookmark, is_known), "the conversation")
 
     def missed_blocking(
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = knows_all
     ) -> Missed:
-        """`missed` for a thread."""
+        """Blocking version of `missed`."""
         return self._core.wait_for(self._missed(conversation, bookmark, is_known), "fence.missed_blocking")
 
     def _missed(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Callable[[], Any]:
@@ -446,10 +462,10 @@ class Fence(WholeRuns):
             self._core.calls, self._by_name_in_log(), call_sites.current(), self._agent
         )
 
-    # ---- for the function of a tool: see `FenceInterface` ------------------------------------------------------------
+    # ---- FenceInterface, used by the @fenced wrapper -----------------------------------------------------------------
 
     def has(self, tool: FencedTool) -> bool:
-        """Whether the fence has this tool. A tool that was defined again takes the place of the earlier one."""
+        """Return whether the tool is registered. A redefined tool, e.g. in a notebook, replaces its old version."""
         known = self.tools.get(tool.name)
         if known is None or known is tool or not known.is_defined_again_by(tool):
             return known is tool
@@ -465,7 +481,7 @@ class Fence(WholeRuns):
             self._core.home.loop.call_soon_threadsafe(self._core.calls.register, each)
 
     def lacks_tool(self, name_in_log: str) -> bool:
-        """Whether a name in the log is of this agent, and of none of its tools."""
+        """Return whether a logged tool name belongs to this agent but matches none of its tools."""
         return is_of_agent(name_in_log, self._agent) and name_in_log not in self._by_name_in_log()
 
     def _call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
@@ -481,7 +497,7 @@ class Fence(WholeRuns):
             )
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call a coroutine function behind the fence."""
+        """Run an async tool as a fenced call. `named` holds the keyword arguments."""
         arguments = dict(tool.signature.bind(*args, **named).arguments)
         with known_digests(await digests_in_thread(tool, self._in_core[tool.name].name, arguments)):
             call = self._call(tool, arguments)
@@ -492,7 +508,7 @@ class Fence(WholeRuns):
         raise call.for_caller(not_done)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call a plain function behind the fence. In an event loop, a decorated `async def` is awaited."""
+        """Run a sync tool as a fenced call. May return a coroutine if the tool is a sync wrapper of an `async def`."""
         loop = running_loop() if tool.wraps_coroutine_function else None
         if loop is not None and (loop is self._core.home.loop or tool.returns_awaitable):
             return self.call_function(tool, args, named)
@@ -507,10 +523,11 @@ class Fence(WholeRuns):
         raise call.for_caller(not_done, is_in_transaction=is_in_transaction)
 
 
-# ---- opening --------------------------------------------------------------------------------------------------------
+# ---- setup and teardown helpers --------------------------------------------------------------------------------------
 
 
 async def _connected(way: ConnectionArgument, stack: AsyncExitStack) -> Connection:
+    # An already open connection stays owned by the caller.
     if hasattr(way, "append"):
         return cast(Connection, way)
     opening = way if isinstance(way, AbstractAsyncContextManager) else connect(way)
@@ -518,7 +535,7 @@ async def _connected(way: ConnectionArgument, stack: AsyncExitStack) -> Connecti
 
 
 async def _hold_open(opening: AbstractAsyncContextManager[Fence], opened: "Future[Fence]", ends: asyncio.Event) -> None:
-    """Open and close the fence in one task, because its clients need that."""
+    """Keep the fence open until `stop_event` is set. Its clients must be opened and closed by the same task."""
     try:
         async with opening as fence:
             opened.set_result(fence)
@@ -537,7 +554,7 @@ def _check_close_timeout(seconds: float | None) -> None:
 
 
 def _close_started(parts: ExitStack, close_timeout: float | None) -> None:
-    """Close a fence that has its own event loop. The limit also holds if a coroutine blocks that loop."""
+    """Close a fence created by `start`. The timeout applies even if a coroutine is blocking its event loop."""
     if close_timeout is None:
         parts.close()
         return
@@ -550,7 +567,10 @@ def _close_started(parts: ExitStack, close_timeout: float | None) -> None:
 
 
 def declared_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[str, object]]:
-    """The tools by name, and the object of each method that was given for one object."""
+    """Validate the tools and return (tools by name, instances by tool name).
+
+    The second dict covers the methods that were passed bound to exactly one instance.
+    """
     by_name: dict[str, FencedTool] = {}
     by_any_name: dict[str, FencedTool] = {}
     owners: dict[str, list[object]] = {}

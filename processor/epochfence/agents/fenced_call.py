@@ -1,4 +1,15 @@
-"""One call of a fenced function. It makes the core's request from Python values, and the answer from the call's end."""
+"""Translate one call of a `@fenced` function between Python values and the byte-oriented call runtime.
+
+`Fence` creates a `FencedCall` per invocation and uses it in three steps:
+
+1. `build_body` wraps the tool's function so that it returns a serialized result.
+2. `run` submits the request. The runtime may run the body once, several times, or (for a duplicate) not at all.
+3. `get_result` turns the outcome (`Ended`) into a return value or an exception, usually `NotDone`.
+
+A call is *direct* if the model requested this very tool, and *abandoned* once its caller will no longer receive the
+result. An *interrupt* (stored as "asks") is what a tool raises or returns to request user input before it has any
+effect. *Unlogged* values are arguments that must never reach the log.
+"""
 
 import asyncio
 import inspect
@@ -76,11 +87,11 @@ _ANOTHER_THREAD = (
 
 
 class _BeforeFailedError(Exception):
-    """The function `before` has raised its cause."""
+    """The tool's `before` callback failed. `__cause__` is the original exception."""
 
 
 def stored_before(tool: FencedTool, value: Any) -> dict[str, Any]:
-    """The payload for the value of `before`. Raises UsageError if the log would not store all of it."""
+    """Serialize the value returned by `before`. Raises UsageError if part of it would be omitted from the log."""
     kept, shape, kind = tool.form_of_before.stored(value)
     if lacks_parts(shape):
         tool.warn_once("before= gave a secret or an excluded field, which is not stored: no undo could restore it")
@@ -89,9 +100,10 @@ def stored_before(tool: FencedTool, value: Any) -> dict[str, Any]:
 
 
 class FencedCall:
-    """One call of a fenced function. Make it in the caller's context. Raises UsageError if the call has no identity.
+    """One invocation of a fenced function. Must be created in the caller's context, which determines its identity.
 
-    `only_owner`: the object of a method with which the fence was opened.
+    For a method, `instance` is its `self`, and `registered_instance` is the one passed to `Fence.open`. Raises
+    UsageError if no identity can be derived.
     """
 
     def __init__(
@@ -128,14 +140,14 @@ class FencedCall:
         self._identity = identity_of(fence, self._given, site, self._model_call)
         self._loop = running_loop()
         self._started: Started | Ended | None = None
-        """The request, and then its end. The request refers to this object, and such a cycle is costly to free."""
+        """Replaced by the result on completion, to break the reference cycle through the request."""
         self.returned: Any = NOT_SAID
         self.error: BaseException | None = None
-        """The value or the error of the function, if this call has run it."""
+        """Like `return_value`, set only if this invocation ran the function."""
         self._returned_payload: bytes | None = None
-        """The payload of `returned`, if that is a success. A finishing call may end with another try's answer."""
+        """`return_value` serialized, if it is a success. The log may still accept a different attempt's result."""
         self._declared_error: BaseException | None = None
-        """The error that the caller gets in place of NotDone, because `no_effect` covers it."""
+        """An exception covered by `no_effect`. The caller receives it instead of NotDone."""
         self._was_awaitable = False
         self._conflict: KeyConflict | None = None
         self._facts = CallFacts()
@@ -156,7 +168,10 @@ class FencedCall:
         warn_of_unknown_site(core, tool, site)
 
     def _waits_of_block(self) -> Waits | None:
-        """For a call that a transaction's block makes in another task or thread. A framework answers its own calls."""
+        """Track whether a transaction block is still waiting for a call that it made in another task or thread.
+
+        Not needed inside a model's tool call, where the framework handles the result.
+        """
         if self._transaction is None or self._asked is not None:
             return None
         running = running_future()
@@ -166,10 +181,10 @@ class FencedCall:
         waits.count()
         return waits
 
-    # ---- the request ------------------------------------------------------------------------------------------------
+    # ---- submitting the request --------------------------------------------------------------------------------------
 
     async def run(self, body: Callable[[RunningCall], Any]) -> Ended:
-        """Run the call to its end. `body` returns the payload of the answer. Raises NotDone and FenceAwayError."""
+        """Run the call to completion. `body` returns the serialized result. Raises NotDone and FenceAwayError."""
         names = self._of_arguments(self.tool.resource)
         if inspect.isawaitable(names):
             with self._without_effect("its resource="):
@@ -179,7 +194,7 @@ class FencedCall:
             return await self._core.do(lambda: self._in_home(request), self.tool.name)
 
     def run_blocking(self, body: Callable[[RunningCall], Any]) -> Ended:
-        """`run` for a thread."""
+        """Blocking version of `run`."""
         names = self._of_arguments(self.tool.resource)
         if inspect.isawaitable(awaited := names):
             with self._without_effect("its resource="):
@@ -189,7 +204,7 @@ class FencedCall:
             return self._core.wait_for(lambda: self._in_home(request), self.tool.name)
 
     def start_in_fences_loop(self, body: Callable[[RunningCall], Any]) -> "Future[Ended]":
-        """`run` for a thread that blocks its own event loop for a part of the call."""
+        """Schedule `run` on the fence's loop, for a caller that is about to block its own event loop."""
         self._loop = None
         return asyncio.run_coroutine_threadsafe(self.run(body), self._core.home.loop)
 
@@ -201,6 +216,7 @@ class FencedCall:
 
     @contextmanager
     def _without_effect(self, option: str) -> Iterator[None]:
+        """Convert an exception from an option's callback, such as `resource`, to NotDone: the tool never started."""
         try:
             yield
         except Exception as error:
@@ -211,7 +227,7 @@ class FencedCall:
             raise self.not_done from error
 
     def _note_failure_of(self, option: str, error: BaseException) -> str:
-        """The function of an option has raised. Returns the text for the model, with a `no_effect` error's message."""
+        """Return the reason to show the model. It includes the error's message only if `no_effect` covers it."""
         self._guard_unlogged(error)
         if not self.tool.declared_errors.covers(error):
             return f"{option} failed ({type(error).__name__})"
@@ -219,7 +235,7 @@ class FencedCall:
         return self._given.masked(text_for_model(error))
 
     def _guard_unlogged(self, error: BaseException) -> None:
-        """Keep the message out of the log if this call has an unlogged value, or a call within or around it has one."""
+        """Keep the error's message out of the log if this call, a parent or a nested call has unlogged values."""
         if unlogged := self._unlogged():
             withhold_message(error, only_clients=all(map(is_client, unlogged)))
 
@@ -265,20 +281,24 @@ class FencedCall:
 
     @property
     def _outlives_its_caller(self) -> bool:
-        """Whether the call is finished after a framework has stopped waiting. Its answer must have a way to a model."""
+        """Whether to finish the call rather than abort it when the framework stops waiting.
+
+        That requires a conversation or a key, through which the result can still reach the model.
+        """
         return self._in_core.finishes and (self._conversation is not None or self._identity.is_key)
 
     async def _attempt(self, body: Callable[[RunningCall], Any], call: RunningCall) -> bytes:
-        """Run the tool once. It holds its slot for as long as it has a thread."""
+        """Run the tool once, holding its concurrency slot only while it occupies a thread."""
         slot = call.run.slot
         if slot is None or not needs_thread(body):
-            call.run.free_slot()  # only `before` has needed it
+            # Any slot was only needed for `before`.
+            call.run.free_slot()
             return await self._in_caller(body, call)
         with slot:
             return await self._in_caller(freeing_slot(body, slot), call)
 
     async def _in_caller(self, function: Callable[[Any], Any], argument: Any) -> bytes:
-        """A coroutine function runs in the caller's event loop, and a plain one in a thread. Both see its context."""
+        """Run an async function on the caller's loop, or a sync one in a thread, with the caller's contextvars."""
         try:
             if self._loop is not None and self._loop is not self._core.home.loop:
                 return await OfLoop(function, self._loop)(argument) or b""
@@ -314,6 +334,7 @@ class FencedCall:
             raise _BeforeFailedError from error
 
     async def _in_home(self, request: Request) -> Ended:
+        """Start the call, add it to the enclosing transaction, and await its outcome. Runs on the fence's loop."""
         calls = self._core.calls
         callers = self._core.callers_of_keys
         if self._transaction is not None:
@@ -349,13 +370,13 @@ class FencedCall:
         return self._started
 
     def _abandon_if_thread_is_forsaken(self) -> None:
-        """The caller is a thread. If the block has stopped waiting for that thread, it will not get the answer."""
+        """Abandon the call if its thread is no longer awaited, e.g. after `wait_for(to_thread(f))` timed out."""
         if self._of_thread is not None and is_forsaken(self._of_thread):
             self._abandon_in_transaction()
 
     @property
     def _has_other_callers(self) -> bool:
-        """Whether another caller in this process waits for the answer of this call's key."""
+        # The count includes this caller (True == 1) while it is waiting.
         return bool(self._key_id) and self._core.callers_of_keys[self._key_id] > self._is_waiting_in_home
 
     def _abandon_after_end(self) -> None:
@@ -363,7 +384,7 @@ class FencedCall:
             self._abandon_in_transaction()
 
     def _abandon_in_transaction(self) -> None:
-        """Tell the transaction that the caller will not get the answer. Call this in the fence's event loop."""
+        """Notify the transaction that the caller will not receive the result. Must run on the fence's loop."""
         inner = self._in_transaction
         self._in_transaction = None
         if self._transaction is None or inner is None or self._has_other_callers:
@@ -372,7 +393,7 @@ class FencedCall:
 
     @contextmanager
     def _ending(self) -> Iterator[None]:
-        """Around the wait for the call. Converts the errors of a call that did not start, and notes a lost caller."""
+        """Convert failures to start the call into NotDone, and abandon the call if the wait is interrupted."""
         open_calls = None
         if self._site is not None:
             open_calls = self._site.undone_if_cancelled
@@ -405,7 +426,8 @@ class FencedCall:
         except EpochfenceError:
             raise
         except BaseException:
-            self._abandon()  # a cancellation, or an error that the handler of a signal has raised in a waiting thread
+            # Cancellation, or an exception raised by a signal handler in the waiting thread.
+            self._abandon()
             raise
         finally:
             self.has_ended = not self.is_abandoned
@@ -413,16 +435,16 @@ class FencedCall:
                 open_calls.discard(self._give_up_soon)
 
     def _abandon(self) -> None:
-        """The caller has stopped waiting. Its transaction rolls the call back, and so does `on_cancel="undo"`."""
+        """Handle a caller that stopped waiting. Inside a transaction or `on_cancel="undo"`, this rolls back."""
         self.is_abandoned = True
         if self._site is not None and self._site.undone_if_cancelled is not None:
             self._give_up_soon()
         if self._transaction is not None:
-            # The call may have ended in the fence's event loop, with its answer on the way to this one.
+            # The call may already have finished on the fence's loop, with its result still in transit to the caller.
             self._core.soon(self._abandon_after_end)
 
     def _give_up_soon(self) -> None:
-        """For `on_cancel="undo"`. Any thread may call this."""
+        """Abort the call for `on_cancel="undo"`. Thread-safe."""
         self.is_abandoned = True
         self._core.soon(self._give_up)
 
@@ -430,16 +452,17 @@ class FencedCall:
         if self._started is not None and not self._has_other_callers:
             self._core.calls.take_back_later(self._started)
 
-    # ---- the function -----------------------------------------------------------------------------------------------
+    # ---- running the tool --------------------------------------------------------------------------------------------
 
     def inside(self, call: RunningCall) -> AbstractContextManager[None]:
-        """Around the tool's function. Fenced functions that it calls are its inner calls."""
+        """Return a context manager in which other fenced calls become nested calls of this one."""
         return call_sites.at(self._enter(call))
 
     def _enter(self, call: RunningCall) -> call_sites.CallSite:
-        """Note that an attempt begins, and return the site of its inner calls."""
+        """Record the start of an attempt, and return the call site for its nested calls."""
         if self._waits is not None:
-            self._waits.count()  # a thread may have made the call before the block began to wait for it
+            # A thread may have made the call before the transaction block started waiting for it.
+            self._waits.count()
         self._run = call.run
         for value in self._given.unlogged:
             for run in call.run.chain:
@@ -448,7 +471,7 @@ class FencedCall:
         return call_sites.of_tool(self._fence, call, self.tool.name, self._site, is_new_run=is_new_run)
 
     def body_of(self, args: tuple[Any, ...], named: dict[str, Any]) -> Callable[[RunningCall], Any]:
-        """The body that calls the tool's function."""
+        """Return the callback that the runtime invokes per attempt. It runs the tool and serializes the result."""
 
         async def awaited(call: RunningCall) -> bytes:
             _require_wanted(call)
@@ -475,12 +498,12 @@ class FencedCall:
         return plain
 
     def _result(self, returned: Any) -> Any:
-        """Without an annotation a generator is stored as a list. Its code is the tool's, so it runs in the attempt."""
+        """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""
         is_lazy = inspect.isgenerator(returned) or isinstance(returned, map)
         return list(returned) if is_lazy and not self.tool.forms["return"].is_annotated else returned
 
     def _bound(self, args: tuple[Any, ...], named: dict[str, Any]) -> Callable[[], Any]:
-        """The function with the arguments that the log has. An earlier try may have changed a list or a dict."""
+        """Bind the arguments, restoring the logged value of any that an earlier attempt mutated."""
         is_first_try = self._run is None
         if is_first_try or not (logged := self._given.changed_in_place()):
             return partial(self.tool.function, *args, **named)
@@ -503,12 +526,13 @@ class FencedCall:
             raise
 
     def refusal_for(self, error: BaseException) -> NoEffect:
-        """The answer for the log of a tool that has raised this error, and has had no effect."""
+        """Build the NoEffect that logs `error` as a definite failure."""
         self._guard_unlogged(error)
         has_messages = records_messages(self._core.calls.log.connection)
         return NoEffect(stored_error(error, self.tool.no_effect, has_messages=has_messages, clients=self._unlogged()))
 
     def _payload(self, returned: Any, *, was_awaitable: bool = False) -> bytes:
+        """Return the success payload. Raises NoEffect if the value is an interrupt or matches `refused`."""
         try:
             require_has_run(self.tool.function, returned)
         except UsageError as error:
@@ -540,10 +564,10 @@ class FencedCall:
         self._returned_payload = payload
         return self._returned_payload
 
-    # ---- the answer -------------------------------------------------------------------------------------------------
+    # ---- returning the result ----------------------------------------------------------------------------------------
 
     def answer(self, ended: Ended) -> Any:
-        """The function's value for the caller. Raises the function's declared error, its question, or NotDone."""
+        """Return the call's value, or raise the tool's interrupt or NotDone (see `to_caller_error`)."""
         outcome = ended.outcome
         is_own = ended.run is not None
         self.warn_of_conflict()
@@ -575,12 +599,12 @@ class FencedCall:
         raise self.not_done from cause
 
     def warn_of_conflict(self) -> None:
-        """Warn if the caller gets the outcome of a call with its key and other arguments."""
+        """Warn if the outcome belongs to a call with the same key but different arguments."""
         if self._conflict is not None:
             warn_of_conflict(self.tool.name, self._conflict)
 
     def plain_answer(self, ended: Ended) -> Any:
-        """`answer` for the caller of a plain function. If that is a decorated `async def`, its caller will await it."""
+        """Like `get_result`, but return a coroutine if the sync tool returned one, since its caller will await it."""
         answer = self.answer(ended)
         if not self.tool.wraps_coroutine_function or self.is_direct:
             return answer
@@ -589,7 +613,11 @@ class FencedCall:
         return _ready(answer) if was_awaitable else answer
 
     def _raise_for_missing_answer(self, ended: Ended, why: str) -> NoReturn:
-        """A model reads that the call was done. A program must not take the error for NotDone."""
+        """Report a duplicate call whose original result could not be stored.
+
+        A model gets NotDone with a message saying that the call succeeded. Application code gets a different exception,
+        because it would treat NotDone as a failure.
+        """
         if self.is_direct or isinstance(ended.outcome, Failed):
             self.not_done = self.failure(ended, None)
             raise self.not_done
@@ -597,7 +625,7 @@ class FencedCall:
         raise AnswerNotStoredError(f"{facts}. Its answer is not in the log, because {why}")
 
     def failure(self, ended: Ended, cause: BaseException | None) -> NotDone:
-        """The error for a call that ended without an answer."""
+        """Build the error for a call that ended without a result."""
         outcome = ended.outcome
         tool = self.tool
         if isinstance(outcome, Committed):
@@ -610,10 +638,11 @@ class FencedCall:
         return error
 
     def _complete_facts(self, cause: BaseException | None) -> CallFacts:
-        """Add what only this caller knows to the facts from the log."""
+        """Combine logged and local details of a failure. They determine the advice given to the model."""
         facts = self._facts
         if self._asked is not None and not self.is_direct:
-            facts = replace(facts, joins_equal_call=False)  # the tool around it may pass other arguments next time
+            # The enclosing tool may pass different arguments on a retry.
+            facts = replace(facts, joins_equal_call=False)
         if isinstance(cause, Exception):
             self._guard_unlogged(cause)
             logs_messages = records_messages(self._core.calls.log.connection)
@@ -623,18 +652,22 @@ class FencedCall:
         return facts
 
     def _mask(self, text: str) -> str:
-        """Mask the unlogged values of this call and of those within and around it, also where only a part shows."""
+        """Redact the unlogged values of this call, its parents and its nested calls, including partial matches."""
         records = [SimpleNamespace(value=value) for value in self._unlogged() if not is_client(value)]
         return str(Mask(fragments_in(records)).apply(self._given.masked(text)))
 
     def _why_no_effect(self, said: dict[str, Any]) -> str:
-        """The stored message. If the log has only the error's class, the first caller still reads the reason."""
+        """Return the stored message. If it was withheld from the log, fall back to the local exception."""
         if said.get("message") != "":
             return str(said.get("message", "it was refused" if "refused" in said else "it did not begin"))
         reason = "" if self.error is None else self._given.masked(text_for_model(self.error))
         return reason or str(said.get("error"))
 
     def _value(self, said: dict[str, Any], call_id: str, *, is_own: bool) -> Any:
+        """Return the original object, or deserialize the stored result.
+
+        For an unannotated tool, application code always gets the JSON form, so that first runs and replays agree.
+        """
         if is_own and (self.is_direct or self._asked is not None or self.tool.forms["return"].is_annotated):
             return self.returned
         rebuild = None
@@ -649,7 +682,10 @@ class FencedCall:
             raise ToolChangedError(f"{told}, but {error}", call_id) from None
 
     def for_caller(self, error: NotDone, *, is_in_transaction: bool = False) -> BaseException:
-        """The tool's own error, if the tool declares it. Otherwise NotDone."""
+        """Return the exception to raise: the tool's own if `no_effect` declares it, otherwise `error`.
+
+        `is_in_transaction` refers to a Django database transaction, which is then named as the likely cause.
+        """
         cause = error.__cause__
         if error.is_without_effect and cause is not None and cause is self._declared_error:
             return cause
@@ -660,7 +696,7 @@ class FencedCall:
         return error
 
     def is_in_database_transaction(self) -> bool:
-        """Whether the caller's thread is within Django's `transaction.atomic()`. It warns once."""
+        """Return whether the calling thread is inside Django's `transaction.atomic()`, and warn once if so."""
         django = sys.modules.get("django.db")
         with suppress(Exception):  # Django may be imported and not be configured
             if django is not None and any(one.in_atomic_block for one in django.connections.all(initialized_only=True)):
@@ -669,11 +705,11 @@ class FencedCall:
         return False
 
     async def take_back(self) -> NotDone | None:
-        """End the call, because its caller will not get the answer. Returns the text for a model."""
+        """End a call whose result cannot be delivered. Return the error for the model, or None if it had no effect."""
         return await self._core.do(self._take_back, self.tool.name)
 
     def take_back_blocking(self) -> NotDone | None:
-        """`take_back` for a thread."""
+        """Blocking version of `roll_back`."""
         return self._core.wait_for(self._take_back, self.tool.name)
 
     async def _take_back(self) -> NotDone | None:
@@ -691,13 +727,13 @@ class FencedCall:
 
 
 def _require_wanted(call: RunningCall) -> None:
-    """The last check, in the tool's own thread or event loop. The caller's loop may have been blocked for long."""
+    """Check again just before the tool starts, since the caller's event loop may have been blocked for a while."""
     if call.run.is_unwanted:
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
 
 async def _take_back(calls: Calls, started: Started) -> Ended | None:
-    """Roll back a call of a transaction. A given-up call may be finishing, so its undo is asked for as well."""
+    """Roll back a transaction's call. Request its undo explicitly, or `in_doubt="finish"` could still complete it."""
     ended = await calls.take_back(started)
     if ended is not None and isinstance(ended.outcome, Compensating):
         await calls.undo(ended.outcome.call_id, wait=False)
@@ -707,7 +743,7 @@ async def _take_back(calls: Calls, started: Started) -> Ended | None:
 def value_of(
     tool: FencedTool, said: dict[str, Any], *, for_framework: bool, rebuild: Callable[[Any], Any] | None = None
 ) -> Any:
-    """The value of a stored answer for a model. If today's code would change it, the model reads the stored JSON."""
+    """Deserialize a stored result, falling back to the stored JSON if the current types would alter it."""
     if NOT_STORED in said:
         return f"{tool.name} was done. Its answer was not stored."
     try:
@@ -719,7 +755,7 @@ def value_of(
 def _recovered_answer(
     tool: FencedTool, said: dict[str, Any], *, for_framework: bool, rebuild: Callable[[Any], Any] | None
 ) -> Any:
-    """Raises ValueChangedError. Without an annotation a program gets the JSON form, as in its first run."""
+    """Rebuild a result from its JSON. Raises ValueChangedError if the current return annotation would alter it."""
     form = tool.forms["return"]
     returned = said.get("returned")
     shape = said.get("shape")
@@ -727,7 +763,8 @@ def _recovered_answer(
     if CONVERTED in said:
         return json_form(returned, shape)
     if for_framework and isinstance(shape, list) and lacks_parts(shape):
-        shape = shape[0]  # a model reads a secret's mask, as in the first run
+        # Of [shape, exact form, exact shape], use the first: the model sees secrets masked, as on the first run.
+        shape = shape[0]
         kind = None
     if form.is_annotated:
         return form.recovered(StoredValue(returned, shape, kind))

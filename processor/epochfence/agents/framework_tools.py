@@ -1,8 +1,10 @@
-"""Fences a framework's tool object: `fenced(undo=…)(tool)` returns a copy with the same name, schema and settings.
+"""Apply `fenced(undo=…)` to a framework's tool object, returning a copy with the same name, schema and settings.
 
-If the object runs a Python function, the copy has this function behind the fence, after the framework's validation.
-Otherwise, as for a tool of an MCP server or an OpenAPI file, a fenced function with `**arguments` makes the request.
-No framework is imported here, unless the object is one of its own.
+If the tool runs a Python function, that function is fenced, so the framework's validation still runs first. Otherwise,
+as with MCP or OpenAPI tools, requests go through a generated *stub*: a fenced function that takes `**arguments`. Tools
+are recognized by class name, to avoid importing frameworks that are not in use.
+
+A *refusal* is an error that proves that the tool had no effect. After any other error, the effect may exist.
 """
 
 import asyncio
@@ -25,15 +27,15 @@ from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
 
 FENCED_AS = "epochfence_tool"
-"""The key in the metadata of a Pydantic AI toolset's tool for the tool's name in the log."""
+"""The metadata key under which a tool in a Pydantic AI toolset carries its name in the log."""
 
 Send = Callable[[dict[str, Any]], Awaitable[Any]]
 
 _SEND: ContextVar[Send] = ContextVar("epochfence_send")
-"""Makes the request of the present call. It holds the framework's context, which is no argument of the call."""
+"""The stub's callback for the current call. It carries the framework's context, which is not a tool argument."""
 
 _IS_MCP_ERROR: ContextVar[bool] = ContextVar("epochfence_is_mcp_error")
-"""Whether the newest answer that OpenAI Agents got from an MCP server in this task had `isError`."""
+"""Whether the last MCP result that OpenAI Agents received in this task had `isError` set."""
 
 
 _ERROR_ANSWERS = {
@@ -44,42 +46,41 @@ _ERROR_ANSWERS = {
     ("pydantic_ai", "ModelRetry"),
     ("pydantic_ai", "ToolFailed"),
 }
-"""The exceptions into which frameworks turn a server's error answer, each with its top package."""
+"""(top-level package, class name) of the exceptions that frameworks raise for a server's error response."""
 
 
 class ToolRefusedError(Exception):
-    """The tool had no effect: the framework has refused the arguments, or `refused` knows the server's error."""
+    """The tool had no effect: the framework rejected its arguments, or `refused` matched the server's error."""
 
 
 class ToolReportedError(Exception):
-    """A tool has answered with an error. It may have had an effect before that."""
+    """The tool returned an error, possibly after having an effect."""
 
 
 @dataclass(frozen=True)
 class Question:
-    """The answer with which a tool of ADK asks a user, or reports the user's refusal. The tool had no effect."""
+    """Marks an ADK result that requests user input or reports the user's denial. The tool had no effect."""
 
     answer: Any
 
 
 @dataclass(frozen=True)
 class FenceOptions:
-    """The options of one call of `fenced`, in `declared`. `wrap` makes the fenced function of a declared tool."""
+    """The options passed to `fenced` (`declaration`), and the callback that builds a fenced wrapper (`wrap`)."""
 
     declared: FencedTool
     wrap: Callable[[FencedTool], Any]
     own_lookup: Callable[..., object] | None = None
-    """The author's function, if `declared` has a wrapper around it."""
 
     def fence(self, function: Callable[..., Any]) -> Any:
-        """The function behind the fence, with all options."""
+        """Return `function` fenced with these options."""
         no_effect = (*self.declared.no_effect, ToolRefusedError)
         tool = replace(self.declared, function=function, no_effect=no_effect, fences=[], warned=set())
         check_callback(tool, "lookup", self.own_lookup)
         return self.wrap(tool)
 
     def with_answers_of_lookup(self, as_answer: Callable[[Any], Any]) -> "FenceOptions":
-        """The options for a tool whose answers have a fixed form. `as_answer` gives that form to a lookup's value."""
+        """Return a copy that passes `lookup` results through `convert`, for tools with a fixed result type."""
         own_lookup = self.declared.lookup
         if own_lookup is None:
             return self
@@ -95,17 +96,17 @@ class FenceOptions:
 
 
 def is_tool_object(given: object) -> bool:
-    """Whether `fenced_copy` knows this kind of object."""
+    """Return whether `make_fenced_copy` supports this object."""
     return _copier_of(given) is not None
 
 
 def has_many_tools(given: object) -> bool:
-    """Whether an object is a list of tools, a toolkit, or a server or client of MCP."""
+    """Return whether the object is a list of tools, a toolkit, or an MCP server or client."""
     return isinstance(given, list | tuple) or hasattr(given, "get_tools") or hasattr(given, "list_tools")
 
 
 def fenced_copy(given: Any, options: FenceOptions) -> Any:
-    """A copy of a framework's tool, behind the fence. Raises UsageError if the tool is fenced already."""
+    """Return a fenced copy of a framework's tool. Raises UsageError if it is already fenced."""
     copier = _copier_of(given)
     assert copier is not None
     if not has_many_tools(given) and tool_of(given) is not None:
@@ -118,11 +119,11 @@ def _copier_of(given: object) -> Callable[[Any, FenceOptions], Any] | None:
 
 
 def _classes_of(given: object) -> list[tuple[str, str]]:
-    """The top package and the name of the object's class, and of each base class."""
+    """Return (top-level package, class name) for each class in the object's MRO."""
     return [(kind.__module__.partition(".")[0], kind.__name__) for kind in type(given).__mro__]
 
 
-# ---- error answers --------------------------------------------------------------------------------------------------
+# ---- error responses -------------------------------------------------------------------------------------------------
 
 
 def _is_refusal(answer: Any, declared: FencedTool) -> bool:
@@ -130,13 +131,12 @@ def _is_refusal(answer: Any, declared: FencedTool) -> bool:
 
 
 def _raise_unless_refused(error_answer: Any, declared: FencedTool) -> None:
-    """Raise ToolReportedError for a server's error that a framework returns like a success, unless it is a refusal."""
+    """Raise for a server error that the framework returned as a normal value, so it is not logged as a success."""
     if not _is_refusal(error_answer, declared):
         raise ToolReportedError(_read_error_text(error_answer))
 
 
 def _read_error_text(answer: Any) -> str:
-    """Each framework wraps the text of a server's error in its own parts."""
     if isinstance(answer, list):
         return " ".join(map(_read_error_text, answer))
     for name in ("error", "content", "text"):
@@ -148,7 +148,7 @@ def _read_error_text(answer: Any) -> str:
 
 @contextmanager
 def _noticing_refusals(options: FenceOptions) -> Iterator[None]:
-    """For a framework that raises a server's error. `refused` gets the text of the exception."""
+    """Convert a raised server error to ToolRefusedError if `refused` matches its message."""
     try:
         yield
     except Exception as error:
@@ -158,7 +158,7 @@ def _noticing_refusals(options: FenceOptions) -> Iterator[None]:
 
 
 def _is_error_answer(error: BaseException) -> bool:
-    """The first cause decides, because frameworks raise the same classes for a broken connection."""
+    """Check the root cause, because frameworks wrap connection failures in the same exception classes."""
     if error.__cause__ is not None:
         return _is_error_answer(error.__cause__)
     return not _ERROR_ANSWERS.isdisjoint(_classes_of(error))
@@ -168,7 +168,7 @@ def _is_error_answer(error: BaseException) -> bool:
 
 
 def _fenced_function(function: Callable[..., Any], name: str, options: FenceOptions) -> Any:
-    """A tool's function behind the fence. It gets the tool's name, which is also its name in the log."""
+    """Fence a tool's function under the tool's name, which becomes its name in the log."""
 
     async def awaited(*args: Any, **named: Any) -> Any:
         with _noticing_refusals(options):
@@ -185,7 +185,6 @@ def _fenced_function(function: Callable[..., Any], name: str, options: FenceOpti
 
 
 def _fenced_request(name: str, options: FenceOptions, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
-    """The fenced function of a tool that has no Python function. Call it through `requested`."""
 
     async def request(**arguments):  # type: ignore[no-untyped-def]  # an annotation would claim to rebuild each value
         with _noticing_refusals(options):
@@ -198,7 +197,7 @@ def _fenced_request(name: str, options: FenceOptions, returns: type | None = Non
 
 
 async def requested(request: Callable[..., Awaitable[Any]], arguments: dict[str, Any], send: Send) -> Any:
-    """Call a function of `_fenced_request`. It calls `send` each time that the fence starts the tool."""
+    """Call a stub created by `_make_fenced_stub`. It invokes `send` once per attempt."""
     token = _SEND.set(send)
     try:
         return await request(**arguments)
@@ -207,7 +206,7 @@ async def requested(request: Callable[..., Awaitable[Any]], arguments: dict[str,
 
 
 def _blocking(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The plain face of a tool that has both. One fenced function serves both, so that they are one tool."""
+    """Derive a tool's sync entry point from its fenced async one, so that both count as the same tool."""
 
     @wraps(function)
     def blocking(*args: Any, **named: Any) -> Any:
@@ -250,7 +249,7 @@ def _with_artifact(found: Any) -> tuple[Any, Any]:
 
 
 def invoker_of(tool: Any) -> tuple[Any, str]:
-    """The object and the attribute with a FunctionTool's own work, within the framework's handling of errors."""
+    """Return (object, attribute name) of a FunctionTool's implementation, beneath the framework's error handling."""
     holder = tool.on_invoke_tool
     while hasattr(holder, "_invoke"):
         holder = holder._invoke
@@ -294,7 +293,7 @@ def _of_openai_agents(tool: Any, options: FenceOptions) -> Any:
 
 @dataclass(frozen=True)
 class _ErrorWatcher:
-    """A `custom_data_extractor` that notes `isError`, and then asks the server's own extractor."""
+    """A `custom_data_extractor` that records `isError`, then delegates to the server's original extractor."""
 
     own: Callable[[Any], Any] | None
 
@@ -320,7 +319,7 @@ def _watch_errors(server: Any) -> None:
 
 
 def _is_refusal_of_arguments(error: Exception) -> bool:
-    """The framework validates within the tool. Its error is a refusal only if no code of the tool has been entered."""
+    """Return whether argument validation failed, judging by a traceback that contains none of the tool's code."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     packages = {frame.f_globals.get("__name__", "").partition(".")[0] for frame in frames}
     return type(error).__name__ == "ModelBehaviorError" and packages <= {"agents", "epochfence"}
@@ -340,7 +339,7 @@ def _of_pydantic_ai(tool: Any, options: FenceOptions) -> Any:
 
 
 def _of_toolset(adapter: str, toolset: Any, options: FenceOptions) -> Any:
-    """A toolset makes its tools anew for each run. So the adapter wraps it, and finds the tool by its name."""
+    """Wrap the whole toolset and select the tool by name, because a toolset recreates its tools on every run."""
     name = options.declared.given_name
     if name is None:
         raise UsageError('a toolset has many tools: say which one to fence, with fenced(name="…", undo=…)(toolset)')
@@ -349,7 +348,7 @@ def _of_toolset(adapter: str, toolset: Any, options: FenceOptions) -> Any:
 
 
 def unknown_tool(name: str, known: Iterable[str]) -> UsageError:
-    """The error for a name that a toolset does not have. In silence, a wrong name would leave the tool unfenced."""
+    """Build the error for a name missing from a toolset. Ignoring a typo would leave the real tool unfenced."""
     return UsageError(f"fenced(name={name!r}) names no tool of its toolset: {', '.join(known):.300}")
 
 
@@ -365,7 +364,7 @@ def _of_google_adk(tool: Any, options: FenceOptions) -> Any:
 
 
 def adk_tool_behind(request: Callable[..., Awaitable[Any]], tool: Any) -> Any:
-    """A copy of a tool of ADK, which runs through a function of `_fenced_request`."""
+    """Return a copy of an ADK tool whose calls go through a fenced stub."""
     made = _copy_of_adk_tool(tool)
     declared = tool_of(request)
     assert declared is not None
@@ -393,12 +392,13 @@ def adk_tool_behind(request: Callable[..., Awaitable[Any]], tool: Any) -> Any:
 
 def _copy_of_adk_tool(tool: Any) -> Any:
     made = copy.copy(tool)
-    vars(made).pop("run_async", None)  # the plugin's wrapper of the original
+    # Drop FencePlugin's wrapper, which is bound to the original tool.
+    vars(made).pop("run_async", None)
     return made
 
 
 def _reports_an_error(answer: Any) -> bool:
-    """ADK's tools for MCP and OpenAPI return their errors, also a lost connection and HTTP 500."""
+    """ADK's MCP and OpenAPI tools return errors instead of raising, even for lost connections and HTTP 500."""
     if not isinstance(answer, dict):
         return False
     return answer.keys() == {"error"} or answer.get("isError") is True or answer.get("is_error") is True
@@ -452,4 +452,4 @@ _COPIERS: dict[tuple[str, str], Callable[[Any, FenceOptions], Any]] = {
     ("pydantic_ai", "AbstractToolset"): partial(_of_toolset, "pydantic_ai"),
     ("pydantic_ai", "Tool"): _of_pydantic_ai,
 }
-"""The top package and the name of a base class -> the function that copies its objects."""
+"""Keyed by (top-level package, base class name)."""

@@ -1,4 +1,8 @@
-"""A fence for the tools of an agent of Google's Agent Development Kit.
+"""Adapter for Google's Agent Development Kit (ADK).
+
+`FencePlugin` runs each tool call through `Fence.around`. Before each model request it also *restores* the session: it
+adds logged calls that are missing, e.g. after a crash, and a text notice about rollbacks. A *bookmark* in the session
+state records how far the session is up to date. An *exclusive* run fails with SupersededError once a newer one starts.
 
 Example:
 
@@ -44,28 +48,28 @@ with extra("google-adk"):
     from google.genai.types import Content, FunctionCall, FunctionResponse, Part
 
 _ABORTED = "INVOCATION_ABORTED"
-"""With such an event ADK answers the calls of a cancelled run. It says nothing about their effects."""
+"""Marks the results that ADK generates for a cancelled run's calls. They say nothing about the calls' effects."""
 _CONFIRMATION = "adk_request_confirmation"
 _IS_NOTE = "epochfence_note"
-"""The key in an event's metadata which says that the event has a note."""
 _IS_FOR_OTHERS = "epochfence_for_other_agents"
-"""The key in an event's metadata which says that the event tells a restored call to the other agents."""
+"""Event metadata: the event reports a restored call to the session's other agents."""
 _SUCCESSES = "epochfence_successes"
-"""The key in an event's metadata for the call_ids of the successes that it answers in place."""
+"""Event metadata: the call_ids of the successful calls whose results the event fills in."""
 _RUN = "epochfence_run"
-"""The key for the ExclusiveRun in the metadata that all copies of an invocation's context share."""
+"""Key in the private metadata shared by all copies of an invocation context."""
 _HOOKS_THAT_CHECK = ("run_before_agent_callback", "run_before_model_callback", "run_after_run_callback")
 _NOTE_KEY = "note_from_the_program"
 _SIGNATURE = b"skip_thought_signature_validator"
-"""Gemini signs its calls, and takes this documented signature for a call that it has not made."""
+"""Gemini signs its tool calls, and accepts this documented value for calls that it did not generate."""
 
 
 class FencePlugin(BasePlugin):
-    """Fences the tools that the fence was opened with. Other tools run without a fence.
+    """Fences the tools passed to `Fence.open`. Other tools run unfenced.
 
-    Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
-    `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
-    A run declares its turn with both `turn` and `after` in `RunConfig.custom_metadata`, and may add `exclusive`.
+    Before each model request, it adds calls missing from the history and reports rollbacks. `restore="notes"` adds the
+    calls as text, and `restore="nothing"` leaves the history unchanged.
+
+    To identify a run's turn, set both `turn` and `after`, and optionally `exclusive`, in `RunConfig.custom_metadata`.
     """
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
@@ -74,7 +78,7 @@ class FencePlugin(BasePlugin):
         self._restore = restoring.checked(restore)
 
     async def before_run_callback(self, *, invocation_context: Any) -> None:
-        """Prepare an exclusive run. ADK wraps each error of a plugin in a RuntimeError, so its hooks are wrapped."""
+        """Set up an exclusive run, and patch the hooks in which ADK would wrap SupersededError in a RuntimeError."""
         config = invocation_context.run_config
         if not is_exclusive(config and config.custom_metadata):
             return
@@ -86,16 +90,19 @@ class FencePlugin(BasePlugin):
                 setattr(manager, name, partial(_unwrap_superseded, hook))
 
     async def before_tool_callback(self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context) -> None:
-        """No hook encloses a tool, and an answer from this one would skip the agent's own. So the tool is wrapped."""
+        """Patch the tool to run through the fence.
+
+        ADK has no hook that wraps a tool, and returning a result from this one would skip the agent's own callbacks.
+        """
         vars(tool_context)["_fence"] = self._fence
         if getattr(tool.run_async, "func", None) is not _run_in_the_fence:
             vars(tool)["run_async"] = partial(_run_in_the_fence, tool, tool.run_async)
 
     async def before_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> None:
-        """Answer the lost calls of the agent's newest message in place, if the user has written since.
+        """Fill in lost results for the agent's last message, if the user has sent a message since.
 
-        ADK makes each request from the session, and moves the newest answer of a call to that call. Another event must
-        follow this answer, or ADK would leave out the user's message.
+        ADK builds each request from the session and moves a call's latest result next to that call. Another event must
+        follow the result, or ADK would drop the user's message.
         """
         context = callback_context
         if self._restore != "calls" or not isinstance(agent, LlmAgent) or agent.include_contents == "none":
@@ -121,10 +128,10 @@ class FencePlugin(BasePlugin):
         await _tell_other_agents(found.in_place, context)
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
-        """Append what the session lacks to the session, and put all additions at their places in the request.
+        """Append missing calls and notices to the session, and insert them in the request in the right order.
 
-        An event cannot be changed, so a note is stored as an event of its own. It is stored as a message of the agent,
-        because a trim would take a message of the user for the start of a new turn.
+        Events are immutable, so a notice is a separate event. It is stored as an agent message, because history
+        trimming would mistake a user message for the start of a new turn.
         """
         context = callback_context
         llm_request.contents = _for_this_agent(llm_request.contents, context.session)
@@ -133,6 +140,7 @@ class FencePlugin(BasePlugin):
         if self._restore == "nothing":
             return
 
+        # A filler model message, which some providers require between a tool result and a user message.
         bridge = _text("model", history_rules.BRIDGE)
         added = []
         note = _text("model", found.note)
@@ -150,7 +158,8 @@ class FencePlugin(BasePlugin):
 
         arranged = history_rules.arranged(map(translated, [*llm_request.contents, *added]), translated(bridge), _text)
         llm_request.contents = [_content_of(message) for message in arranged]
-        if current_model_call() is None:  # an AgentTool copies its state to the outer session
+        # Skip sub-agents: an AgentTool copies its state to the parent session.
+        if current_model_call() is None:
             context.state[BOOKMARK] = found.bookmark
 
     async def after_run_callback(self, *, invocation_context: Any) -> None:
@@ -166,7 +175,7 @@ class FencePlugin(BasePlugin):
 
 
 class FencedToolset(BaseToolset):
-    """The result of `fenced(name=…)(toolset)`: all tools of the toolset, with the named one behind the fence."""
+    """Returned by `fenced(name=…)(toolset)`. Fences the named tool and passes the others through."""
 
     def __init__(self, wrapped: BaseToolset, tool_name: str, request: Callable[..., Awaitable[Any]]) -> None:
         super().__init__(disable_invocation_cache=True)  # the wrapped toolset has its own
@@ -176,7 +185,7 @@ class FencedToolset(BaseToolset):
         self.__fenced__ = tool_of(request)
 
     async def get_tools(self, readonly_context: Any = None) -> list[BaseTool]:
-        """The tools, with their prefix. Raises UsageError if none has the name of the fenced tool."""
+        """Return the tools with prefixed names. Raises UsageError if the fenced tool is not among them."""
         tools = {tool.name: tool for tool in await self._wrapped.get_tools_with_prefix(readonly_context)}
         if self._tool_name not in tools:
             raise unknown_tool(self._tool_name, tools)
@@ -188,7 +197,7 @@ class FencedToolset(BaseToolset):
         await self._wrapped.process_llm_request(tool_context=tool_context, llm_request=llm_request)
 
     def get_auth_config(self) -> Any:
-        """The sign-in that the wrapped toolset needs."""
+        """Return the wrapped toolset's auth config."""
         return self._wrapped.get_auth_config()
 
     async def close(self) -> None:
@@ -197,9 +206,9 @@ class FencedToolset(BaseToolset):
 
 
 async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str, before_invocation_id: str) -> Any:
-    """`runner.rewind_async`, which also rolls back the calls that it cuts off, and reports them.
+    """Call `runner.rewind_async`, roll back the calls that it discards, and return the rollback report.
 
-    Raises UsageError, and changes nothing, if the log does not show where the remaining events end.
+    Raises UsageError, without changing anything, if the end of the remaining events cannot be located in the log.
     """
     load = partial(runner.session_service.get_session, app_name=runner.app_name, user_id=user_id, session_id=session_id)
     if (session := await load()) is not None:
@@ -214,21 +223,22 @@ async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str,
 
 
 def _earlier_history(session: Session, events: list[Event]) -> History:
-    """The history for a rewind. It ends before the user's next message, so even its unanswered calls lie within it."""
     marks = [at for at, event in enumerate(events) if event.actions.state_delta.get(BOOKMARK)]
     said = [event for event in events[max(marks, default=0) :] if event.content]
     messages: list[Message[Any]] = []
     for event in said:
         calls = [AskedCall(call.id or "", call.name or "", {}) for call in event.get_function_calls()]
         messages.append(Message(_kind_of(event), event, calls))
+    # A rewind cuts just before a user message. Add a dummy one, so that trailing unanswered calls are retained.
     if messages and messages[-1].calls:
         messages.append(Message(MessageKind.USER, None))
-    has_all_calls = all(event.invocation_id.startswith("e-") for event in said)  # the form of a runner's ids
+    # Invocation ids generated by ADK's Runner start with "e-".
+    has_all_calls = all(event.invocation_id.startswith("e-") for event in said)
     return replace(_history_of(session, events), messages=messages, has_all_calls=has_all_calls)
 
 
 def conversation_of(session: Session) -> str:
-    """The id of a session's conversation. Two users may have sessions with the same id."""
+    """Return a session's conversation id. It includes the app and user, since session ids alone are not unique."""
     return "/".join(
         one.replace("%", "%25").replace("/", "%2F") for one in (session.app_name, session.user_id, session.id)
     )
@@ -244,7 +254,7 @@ async def _unwrap_superseded(hook: Callable[..., Awaitable[Any]], **arguments: A
 
 
 def _find_exclusive_run(context: Any) -> ExclusiveRun | None:
-    """`context` is that of a callback or of the run."""
+    """Accepts a callback context or an invocation context."""
     invocation = context.get_invocation_context() if isinstance(context, Context) else context
     run: ExclusiveRun | None = getattr(invocation, "_private_metadata", {}).get(_RUN)
     return run
@@ -253,7 +263,8 @@ def _find_exclusive_run(context: Any) -> ExclusiveRun | None:
 async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], tool_context: Context) -> Any:
     fence: Fence | None = vars(tool_context).get("_fence")
     handler = partial(run, args=args, tool_context=tool_context)
-    if fence is None:  # a runner without the plugin has the same tool
+    # The patched tool is shared with a runner that does not use the plugin.
+    if fence is None:
         return await handler()
     identity = partial(_identity_of, tool_context, (tool.name, args))
     tool_call_id = tool_context.function_call_id or ""
@@ -274,7 +285,10 @@ async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], t
 
 
 def _identity_of(context: Context, asked: tuple[str, dict[str, Any]]) -> CallIdentity:
-    """The session and the model's event. A tool that asks a user returns, so each question begins a new call."""
+    """Identify a call by its session and the model event that requested it.
+
+    A tool that needs confirmation or auth returns and is invoked again, so each such interrupt starts a new call.
+    """
     conversation = conversation_of(context.session)
     call_id = context.function_call_id or "none"
     questions = 0
@@ -287,7 +301,7 @@ def _identity_of(context: Context, asked: tuple[str, dict[str, Any]]) -> CallIde
 
 
 def _in_force(events: Sequence[Event]) -> list[Event]:
-    """A rewind leaves the events that it cuts off in the session."""
+    """Filter out the events discarded by rewinds, which ADK leaves in the session."""
     kept: list[Event] = []
     began: dict[str, int] = {}
     for at, event in enumerate(events):
@@ -304,7 +318,8 @@ def _history_of(
 ) -> History:
     mark = max((at for at, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None)
     known: list[Any] = _answers_in(events[mark:])
-    if context is not None:  # the calls of agents that run side by side
+    # Calls of agents running in parallel are not missing, even if they have no result yet.
+    if context is not None:
         beside = [one for one in events if one.invocation_id == context.invocation_id and one.branch != context.branch]
         known += [call for event in beside for call in event.get_function_calls()]
     read = [event for event in events if _IS_FOR_OTHERS not in (event.custom_metadata or {})]
@@ -327,7 +342,6 @@ def _history_of(
 
 
 def _find_denied_calls(events: Sequence[Event], newest: Sequence[Event]) -> set[str]:
-    """The ids of the calls whose confirmation the user has refused in the `newest` events."""
     refused = {one.id for one in _answers_in(newest) if one.name == _CONFIRMATION and not _is_confirmed(one)}
     if not refused:
         return set()
@@ -344,13 +358,13 @@ def _is_confirmed(decision: FunctionResponse) -> bool:
 
 
 def _list_calls(events: Sequence[Event], context: Context | None) -> list[tuple[str, str]]:
-    """The calls of other agents reach the model as texts, so they do not count."""
+    """List (id, tool) for this agent's calls. Other agents' calls reach the model only as text."""
     own = [event for event in events if context is not None and event.author == context.agent_name]
     return [(call.id or "", call.name or "") for event in own for call in event.get_function_calls()]
 
 
 def _turn_of(events: Sequence[Event], context: Any) -> Turn | None:
-    """`context` is that of a callback or of the run, or None."""
+    """Accepts a callback context, an invocation context or None."""
     ids = None
     if context is not None:
         options = context.run_config and context.run_config.custom_metadata
@@ -372,15 +386,15 @@ def _kind_of(event: Event) -> MessageKind:
 
 
 def _answers_in(events: Sequence[Event]) -> list[FunctionResponse]:
-    """The answers that say how a call has ended."""
+    """Return the tool results, excluding placeholders for aborted or interrupted calls."""
     answers = [answer for event in events if event.error_code != _ABORTED for answer in event.get_function_responses()]
     return [answer for answer in answers if answer.response != {"error": history_rules.stand_in()}]
 
 
 def _unanswered(events: Sequence[Event], context: Context) -> list[AskedCall]:
-    """The calls without an answer in the agent's newest message, if the user has written since.
+    """Return the calls without a result in the agent's last message, if the user has sent a message since.
 
-    Without a new message of the user the run resumes, and ADK makes these calls again. A long-running call may wait.
+    Otherwise the run is resuming, and ADK retries these calls itself. Long-running calls may still be pending.
     """
     run = context.get_invocation_context()
     place = (context.agent_name, run.branch, run.isolation_scope, "model")
@@ -398,9 +412,9 @@ def _unanswered(events: Sequence[Event], context: Context) -> list[AskedCall]:
 
 
 async def _store(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:
-    """Append an event of the agent to the session.
+    """Append an agent event to the session.
 
-    ADK gives other agents a call and its answer as a text in the role of the user, unless the parts are thoughts.
+    Calls and results are marked as thoughts. Otherwise ADK would show them to other agents as user-role text.
     """
     stored = content.model_copy(deep=True)
     for part in stored.parts or ():
@@ -413,14 +427,14 @@ async def _store(content: Content, context: Context, metadata: dict[str, Any] | 
 
 
 async def _tell_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
-    """Store a note about restored calls. It has no text of a tool, so ADK may quote it."""
+    """Store a notice about restored calls. It contains no tool output, so it is safe for ADK to quote."""
     if calls:
         note = history_rules.note_of([call.note for call in calls])
         await _store(_text("model", note), context, {_IS_FOR_OTHERS: True})
 
 
 def _for_this_agent(contents: Sequence[Content], session: Session) -> list[Content]:
-    """The contents without the notes for other agents, and with restored calls and answers that are no thoughts."""
+    """Remove notices meant for other agents, and clear the thought flags set by `_append_event`."""
     for_others = _stored_texts(session, _IS_FOR_OTHERS)
     kept = []
     for content in contents:
@@ -454,7 +468,10 @@ def _stored_texts(session: Session, key: str) -> list[str]:
 
 
 def _translated(content: Content, notes: Collection[str]) -> Message[Content]:
-    """`notes`: the texts that the fence has stored. A model that imitates a note must not get the role of the user."""
+    """Classify ADK content for the ordering rules.
+
+    Only texts in `notices`, which the fence stored, are given the user role. The model cannot gain it by imitating one.
+    """
     parts = content.parts or []
     tool_parts: list[Any] = [part.function_call or part.function_response for part in parts]
     for part in tool_parts:
@@ -470,7 +487,10 @@ def _translated(content: Content, notes: Collection[str]) -> Message[Content]:
 
 
 def _content_of(message: Message[Content]) -> Content:
-    """A text beside a tool's answer would be a message of the user for other providers, so the answer has the note."""
+    """Convert a message back to ADK content, attaching its notice.
+
+    For a tool result, the notice goes inside the response. Other providers would treat a text part as a user message.
+    """
     content = message.item
     parts = list(message.item.parts or ())
     if not message.note or message.kind is MessageKind.NOTE:
@@ -495,9 +515,9 @@ async def _answer_to(call: MissedCall, found: Restored, context: Context, tools:
 
 
 async def _through_the_hooks(call: MissedCall, tool: BaseTool, run: Any) -> Any:
-    """Pass a restored answer through ADK's `after_tool_callback` hooks, and return the result.
+    """Pass a restored result through the `after_tool_callback` hooks.
 
-    As in ADK, the first hook that gives an answer decides, and the hooks of plugins come first.
+    As in ADK, plugin hooks run first, and the first hook to return a value wins.
     """
     given = {"tool": tool, "tool_context": Context(run, function_call_id=call.tool_call_id)}
     answer = await run.plugin_manager.run_after_tool_callback(tool_args=call.arguments, result=call.answer, **given)

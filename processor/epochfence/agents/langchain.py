@@ -1,6 +1,11 @@
-"""A fence for the tools of a LangChain or LangGraph agent.
+"""Adapter for LangChain and LangGraph agents.
 
-docs/frameworks/langchain.md also shows a graph of your own, and a return to an earlier checkpoint.
+`FenceMiddleware` runs each tool call through `Fence.around`. Before each model request it also *restores* logged calls
+that are missing from the history, e.g. after a crash. To do so it returns a *replay message* instead of calling the
+model: the tool node then passes the recorded results through the other middleware, without running the tools. A
+*bookmark* in the state records how far the history is up to date.
+
+See docs/frameworks/langchain.md for custom graphs and for returning to an earlier checkpoint.
 
 Example:
 
@@ -85,12 +90,11 @@ ToolOutput: TypeAlias = ToolMessage | Command[Any]
 
 
 class RunEndsError(FenceAwayError, GraphBubbleUp):
-    """FenceAwayError as a signal of LangGraph. Middleware that retries tools or reports errors to the model lets it
-    pass."""
+    """The log is unavailable. As a GraphBubbleUp, this passes through retry and error-handling middleware."""
 
 
 class SupersededError(exclusive_runs.SupersededError, GraphBubbleUp):
-    """The core's SupersededError as such a signal."""
+    """A newer run or a rollback replaced this exclusive run. Passes through middleware like RunEndsError."""
 
 
 class _BookmarkState(AgentState[Any]):
@@ -98,11 +102,12 @@ class _BookmarkState(AgentState[Any]):
 
 
 class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
-    """Fences the tools that the fence was opened with. Other tools run without a fence.
+    """Fences the tools passed to `Fence.open`. Other tools run unfenced.
 
-    Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
-    `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
-    A run declares its turn with both `turn` and `after` in `config["configurable"]`, and may add `exclusive`.
+    Before each model request, it adds calls missing from the history and reports rollbacks. `restore="notes"` adds the
+    calls as text, and `restore="nothing"` leaves the history unchanged.
+
+    To identify a run's turn, set both `turn` and `after`, and optionally `exclusive`, in `config["configurable"]`.
     """
 
     state_schema = _BookmarkState
@@ -112,12 +117,12 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         self._fence = fence
         self._restore = restoring.checked(restore)
 
-    # ---- tools ----------------------------------------------------------------------------------------------------
+    # ---- tool calls --------------------------------------------------------------------------------------------------
 
     async def awrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[ToolOutput]]
     ) -> ToolOutput:
-        """Run a tool call of the model in the fence. A restored call gets its recorded answer instead."""
+        """Run a tool call through the fence, or replay the recorded result of a restored call."""
         if langchain_messages.is_carried(request.state, request.tool_call["id"]):
             with _Restoring(self._fence, request) as restored:
                 if restored.call is not None:
@@ -141,7 +146,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         return _marked(answer, request)
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
-        """Run a tool call of the model in the fence. A restored call gets its recorded answer instead."""
+        """Sync version of `awrap_tool_call`."""
         if langchain_messages.is_carried(request.state, request.tool_call["id"]):
             with _Restoring(self._fence, request) as restored:
                 if restored.call is not None:
@@ -165,14 +170,14 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         return _marked(answer, request)
 
     async def arun_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
-        """For a hand-written tool node, in place of `tool.ainvoke(call)`. Invalid arguments give an error message."""
+        """Use instead of `tool.ainvoke(call)` in a custom tool node. Invalid arguments produce an error message."""
         try:
             return await self.awrap_tool_call(_request_of_node(tool, call, state, config), _ainvoked)
         except (ToolInvocationError, ValidationError) as error:
             return _error_message(call, error)
 
     def run_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
-        """`arun_tool` for `invoke`."""
+        """Sync version of `arun_tool`."""
         try:
             return self.wrap_tool_call(_request_of_node(tool, call, state, config), _invoked)
         except (ToolInvocationError, ValidationError) as error:
@@ -197,12 +202,15 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             exclusive_run=langchain_messages.find_exclusive_run(request.runtime.config),
         )
 
-    # ---- the model ------------------------------------------------------------------------------------------------
+    # ---- model requests ----------------------------------------------------------------------------------------------
 
     async def awrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], Awaitable[ModelResponse[Any]]]
     ) -> ExtendedModelResponse[Any]:
-        """Restore the history, and ask the model. A run that resumes at the model's node would skip `before_model`."""
+        """Restore the history, then call the model.
+
+        `before_model` is not used, because a run that resumes at the model node skips it.
+        """
         tools = _tools_of(request)
         ours = self._request(with_repairs(request.state, request.messages), ensure_config(), tools)
         if ours is None:
@@ -227,7 +235,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     def wrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
     ) -> ExtendedModelResponse[Any]:
-        """Restore the history, and ask the model, for `invoke`."""
+        """Sync version of `awrap_model_call`."""
         tools = _tools_of(request)
         ours = self._request(with_repairs(request.state, request.messages), ensure_config(), tools)
         if ours is None:
@@ -252,10 +260,10 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     def model_node(
         self, model: Runnable[Any, Any], *, tools: Collection[str] | None = None
     ) -> Runnable[Any, dict[str, Any]]:
-        """A node for a graph of your own. It restores the state's `messages`, and asks `model` with them.
+        """Return a node for a custom graph, which restores the state's `messages` and sends them to `model`.
 
-        The graph must send this node's tool calls to a node that has the fence, and then come back to this node.
-        `tools`: the names of the model's tools, if `model` is a chain that hides them.
+        The graph must route this node's tool calls to a fenced tool node and then back here. Pass the tool names as
+        `tools` if `model` is a chain that hides them.
         """
         if tools is None:
             tools = _tools_bound_to(model)
@@ -296,7 +304,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         return _ModelNode(ask_blocking, ask, name="model")
 
     def _request(self, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> ModelNodeRun | None:
-        """None if the history is left as it is."""
+        """Return None if there is no history to restore and no turn to record."""
         if langchain_messages.thread_of(config) is None:
             return None
         if self._restore != "nothing":
@@ -307,7 +315,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
 
 class _OnlyRecordsItsTurn(ModelNodeRun):
-    """A run with `restore="nothing"` and with turn ids, which a rollback needs."""
+    """Used with `restore="nothing"`: leaves the messages unchanged, but records the turn ids for rollbacks."""
 
     def completed(self, messages: Sequence[Any]) -> list[Any]:
         return list(messages)
@@ -336,9 +344,9 @@ class _ModelNode(RunnableLambda[Any, dict[str, Any]]):
 
 
 def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTheLoopMiddleware[Any, Any, Any]:
-    """A copy of the middleware that asks no user about a restored call, which was done long ago.
+    """Return a copy of the middleware that skips approval for restored calls, since they have already run.
 
-    Use it only in an agent that has FenceMiddleware, because that keeps the tool of a restored call from running.
+    Use it only together with FenceMiddleware, which prevents restored calls from running again.
     """
     made = copy(asking)
     made.interrupt_on = {
@@ -355,12 +363,12 @@ def _needs_approval(when: Callable[[ToolCallRequest], bool] | None, request: Too
 
 
 async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
-    """Roll back the thread's calls after a checkpoint, which is one of `get_state_history`, and report them."""
+    """Roll back the thread's calls made after a checkpoint from `get_state_history`, and return a report."""
     return await restoring.rollback_to(fence, history_of(checkpoint.values, checkpoint.config))
 
 
 def rollback_to_blocking(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
-    """`rollback_to` for a program without an event loop."""
+    """Blocking version of `rollback_to`."""
     return restoring.rollback_to_blocking(fence, history_of(checkpoint.values, checkpoint.config))
 
 
@@ -374,11 +382,11 @@ def _ending_the_run() -> Iterator[None]:
         raise SupersededError(str(error)) from error
 
 
-# ---- a tool's call and its answer ------------------------------------------------------------------------------------
+# ---- tool call helpers -----------------------------------------------------------------------------------------------
 
 
 def _identity_of(request: ToolCallRequest) -> CallIdentity:
-    """The identity: the thread, the model's message, and the number of the call among those with the same id."""
+    """Identify a call by its thread, its model message, and its position among calls with the same id."""
     thread = langchain_messages.thread_of(request.runtime.config)
     if thread is None:
         raise UsageError('give the agent a checkpointer, and its run config={"configurable": {"thread_id": …}}')
@@ -395,7 +403,7 @@ def _identity_of(request: ToolCallRequest) -> CallIdentity:
 
 
 class _ToolRestarts(BaseCallbackHandler):
-    """Middleware within the fence may start a tool again. The fenced calls in the tool must then be repetitions."""
+    """Detects when inner middleware retries a tool, so that its fenced calls are deduplicated across attempts."""
 
     run_inline = True
 
@@ -405,7 +413,6 @@ class _ToolRestarts(BaseCallbackHandler):
         self._has_started = False
 
     def on_tool_start(self, *args: Any, tool_call_id: str | None = None, **rest: Any) -> None:
-        """LangChain calls this at each start of any tool."""
         if tool_call_id is None or tool_call_id != self._tool_call_id:
             return
         if self._has_started:
@@ -413,7 +420,7 @@ class _ToolRestarts(BaseCallbackHandler):
         self._has_started = True
 
     def on_chat_model_start(self, *args: Any, **rest: Any) -> None:
-        """Without this method, LangChain would turn the messages of a sub-agent into a text for this handler."""
+        """Do nothing. Without this override, LangChain would stringify a sub-agent's messages for this handler."""
 
 
 _TRIES: ContextVar[BaseCallbackHandler | None] = ContextVar("epochfence_tries", default=None)
@@ -439,7 +446,8 @@ def _ends_the_turn(request: ToolCallRequest) -> bool:
 
 
 def _request_of_node(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:
-    runtime: Any = SimpleNamespace(config=config)  # the fence reads nothing else of a ToolRuntime
+    # `config` is the only ToolRuntime attribute that the fence reads.
+    runtime: Any = SimpleNamespace(config=config)
     return ToolCallRequest(tool_call={**call, "type": "tool_call"}, tool=tool, state=state, runtime=runtime)
 
 
@@ -460,6 +468,7 @@ def _has_artifact(tool: object) -> bool:
 
 
 def _judged(answer: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
+    """Tag output that involved no fenced call, and wrap an error message so that `Fence.around` sees the failure."""
     site = call_sites.current()
     if site is not None and not site.asked[-1].requests:
         for message in _list_tool_messages(answer, request):
@@ -476,7 +485,7 @@ def _marked(answer: ToolOutput, request: ToolCallRequest) -> ToolOutput:
 
 
 def _list_tool_messages(answer: ToolOutput, request: ToolCallRequest) -> list[ToolMessage]:
-    """The message that answers this request, if there is one. The Command of a handoff also carries older ones."""
+    """Return at most one message: this request's result. A handoff Command also carries older results."""
     if isinstance(answer, ToolMessage):
         return [answer]
     update = getattr(answer, "update", None)
@@ -488,7 +497,7 @@ def _list_tool_messages(answer: ToolOutput, request: ToolCallRequest) -> list[To
 
 
 def _refusal(request: ToolCallRequest, error: NotDone) -> ToolMessage:
-    """The message for the model. A failure without an effect is raised instead, so that middleware can retry it."""
+    """Return an error message for the model, or raise if the call had no effect, so that middleware can retry."""
     cause = error.__cause__
     if error.is_without_effect and isinstance(cause, Exception) and (failure := _retriable(cause, str(error))):
         raise failure from cause
@@ -496,9 +505,9 @@ def _refusal(request: ToolCallRequest, error: NotDone) -> ToolMessage:
 
 
 def _retriable(cause: Exception, text: str) -> Exception | None:
-    """A copy of a tool's error that is also a ToolInvocationError. None if its class cannot be combined with that.
+    """Copy a tool's exception into a class that is also a ToolInvocationError, or return None if that fails.
 
-    Retrying middleware looks for the tool's own class. If nothing retries, the tool node gives `text` to the model.
+    Retry middleware matches on the original class. If nothing retries, the tool node shows `text` to the model.
     """
     try:
         own: Any = type(cause)
@@ -518,11 +527,11 @@ def _also_for_the_model(kind: Any) -> type[Exception]:
     return type(kind.__name__, (kind, ToolInvocationError), {"__str__": lambda self: self.message})
 
 
-# ---- a restored call ------------------------------------------------------------------------------------------------
+# ---- replaying restored calls ----------------------------------------------------------------------------------------
 
 
 class _Restoring:
-    """A block in which the middleware within the fence gets a call's recorded answer. It hides their errors."""
+    """Context manager that feeds a recorded result to the inner middleware, logging and suppressing its errors."""
 
     def __init__(self, fence: Fence, request: ToolCallRequest) -> None:
         self._asked = request
@@ -530,7 +539,8 @@ class _Restoring:
         self.call = langchain_messages.carried_call(fence, request.runtime.config, request.tool_call["id"])
 
     def __enter__(self) -> "_Restoring":
-        if self.call is not None:  # middleware may put the real tool back
+        # Middleware may swap the real tool back in, so it must return the recorded result too.
+        if self.call is not None:
             self._stack.enter_context(recorded_answer.answering(self.call.tool, self.call.answer))
         return self
 
@@ -542,7 +552,7 @@ class _Restoring:
         return True
 
     def request(self) -> ToolCallRequest:
-        """The request with a tool that takes any arguments, because the log lacks the unlogged ones."""
+        """Substitute a stub tool. It accepts any arguments, because the unlogged ones are not available."""
         assert self.call is not None
         real = self._asked.tool
         answer = _content_and_artifact(self.call, real)
@@ -563,13 +573,13 @@ class _Restoring:
         return self._asked.override(tool=stand_in)
 
     def refusal(self) -> ToolMessage:
-        """The model never reads this message: the model's node finds the call still unanswered."""
+        """Return a filler for a failed replay. The model node treats it as no result, so the model never sees it."""
         asked = self._asked.tool_call
         return ToolMessage("not restored", name=asked["name"], tool_call_id=asked["id"], status="error")
 
 
 def _content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
-    """A Command gives only its message. Its other updates and its `goto` belong to a run that is over."""
+    """From a Command, keep only the tool message. Its other updates and its `goto` belong to a finished run."""
     content = call.answer
     artifact = None
     if _has_artifact(tool) and isinstance(content, list | tuple) and len(content) == 2:
@@ -582,7 +592,7 @@ def _content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
     return content, artifact
 
 
-# ---- the request to the model ---------------------------------------------------------------------------------------
+# ---- model request helpers -------------------------------------------------------------------------------------------
 
 
 def _tools_of(request: ModelRequest[Any]) -> dict[str, Any]:
@@ -590,7 +600,7 @@ def _tools_of(request: ModelRequest[Any]) -> dict[str, Any]:
 
 
 def _is_final(reply: list[Any]) -> bool:
-    """A structured response is a tool call that comes with its answer."""
+    """Check only the last message, because a structured response is a tool call followed by its result."""
     return not any(getattr(message, "tool_calls", ()) for message in reply[-1:])
 
 
@@ -604,7 +614,7 @@ def _ending_tools(tools: Mapping[str, Any]) -> set[str]:
 
 
 def _tools_bound_to(model: object) -> dict[str, Any] | None:
-    """The tools of `bind_tools` by their names, in any provider's format. None if the model does not show them."""
+    """Return the tools from `bind_tools` by name, in any provider's format, or None if they are not exposed."""
     left = list(getattr(model, "kwargs", {}).get("tools") or ())
     tools = {}
     while left:
@@ -619,7 +629,7 @@ def _tools_bound_to(model: object) -> dict[str, Any] | None:
 
 
 def _is_bad_request(error: Exception) -> bool:
-    """A provider that signs its tool calls answers restored ones with HTTP 400."""
+    """Detect HTTP 400, with which providers that sign their tool calls reject restored ones."""
     errors = (error, error.__cause__, getattr(error, "response", None))
     return any(getattr(one, name, None) == 400 for one in errors for name in ("status_code", "code"))
 

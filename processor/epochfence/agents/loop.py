@@ -1,6 +1,8 @@
-"""The fence for a hand-written tool loop on a provider's SDK. The program keeps its loop, its client and its messages.
+"""Adapter for a hand-written tool loop on a provider's SDK. The application keeps its own loop, client and messages.
 
-docs/frameworks/tool-loop.md shows a complete loop.
+Create a `ToolLoop` per user message. Call `restore` before each model request, `call` for each tool call, and
+`end_turn` after the final reply. `restore` adds logged calls that the messages are missing, e.g. after a crash, and
+keeps a *bookmark* of how far they are up to date. See docs/frameworks/tool-loop.md for a complete loop.
 """
 
 import inspect
@@ -45,7 +47,7 @@ _FORMATS: dict[str, MessageFormat] = {
 
 
 def _as_text(name: str, answer: Any) -> str:
-    """The form that the log has, so that a restored answer reads the same, and excluded fields stay out."""
+    """Render a result as the log stores it, so that restored results look the same and excluded fields stay out."""
     stored, _ = stored_answer(_UNTYPED, answer)
     if NOT_STORED in stored:
         return f"{name} was done. Its answer is left out: {stored[NOT_STORED]}."
@@ -57,7 +59,7 @@ _UNTYPED = Form(_as_text, "")
 
 
 class _Reply(NamedTuple):
-    """The facts that the calls of one reply share. `messages` is a copy of the list at its first call."""
+    """State shared by the tool calls of one model reply. `messages` is a snapshot taken at the first call."""
 
     response_id: str
     messages: list[Any]
@@ -66,17 +68,17 @@ class _Reply(NamedTuple):
 
 
 class ToolLoop:
-    """One turn of a hand-written loop. Each method has a `_blocking` form for a program without an event loop.
+    """One turn of a hand-written loop. Every method has a `_blocking` version for programs without an event loop.
 
-    - `messages`: the list that the program sends and appends to. `restore` changes it in place.
-    - `tools`: the model's functions, fenced or not. A mapping gives them other names.
-    - `turn`: the id of the user's message. An equal id is a retry.
-    - `after`: the `turn` of the newest turn that the application has stored, or None.
-    - `exclusive`: a newer exclusive loop, or a rollback after a turn, ends this loop with SupersededError.
-    - `api`: the format of the messages.
-    - `render`: gets a tool's name and its answer, also a restored one, and returns a text or a list of content blocks.
-    - `restore`: "notes" adds lost calls as a text, and "nothing" leaves the messages as they are.
-    - `validate`: True also refuses a wrong value of a plain type, such as `int`. False converts no argument.
+    - `messages`: the list that the application sends and appends to. `restore` modifies it in place.
+    - `tools`: the model's functions, fenced or not. Pass a mapping to give them other names.
+    - `turn`: the id of the user's message. Reusing an id marks a retry.
+    - `after`: the id of the last turn that the application has stored, or None.
+    - `exclusive`: fail with SupersededError once a newer exclusive loop or a rollback with `after_turn` starts.
+    - `api`: the message format.
+    - `render`: takes a tool name and a new or restored result, and returns text or a list of content blocks.
+    - `restore`: "notes" adds missing calls as text, and "nothing" leaves the messages unchanged.
+    - `validate`: True also rejects invalid values of simple types such as `int`. False disables argument conversion.
 
     Example:
 
@@ -129,21 +131,21 @@ class ToolLoop:
         self._validate = validate
         self._reply: _Reply | None = None
         self._open_calls: list[str] = []
-        """The calls since the bookmark for which `call` has returned no answer."""
+        """The tool_call_ids since the last `restore` for which `call` has not returned."""
         self._bookmark: str | None = None
         self._has_asked = False
         self._answered: Counter[tuple[str, str]] = Counter()
-        """The answers that `call` has returned since the bookmark."""
+        """Results returned by `call` since the last `restore`, counted by (tool_call_id, tool name)."""
 
     # ---- before each request ----------------------------------------------------------------------------------------
 
     async def restore(self) -> None:
-        """Add the lost calls and the notes to the messages. Call it before each request. Raises FenceAwayError."""
+        """Add missing calls and notices to the messages. Call before each model request. Raises FenceAwayError."""
         history = self._history()
         self._add(history, await restoring.restored(self._fence, history, self._restore))
 
     def restore_blocking(self) -> None:
-        """`restore` for a program without an event loop."""
+        """Blocking version of `restore`."""
         history = self._history()
         self._add(history, restoring.restored_blocking(self._fence, history, self._restore))
 
@@ -151,17 +153,19 @@ class ToolLoop:
         return turn_of_messages(messages, CONTENT, self._ids)
 
     def _history(self, *, is_earlier: bool = False) -> History:
-        """`is_earlier`: the program may have cut the messages, so this loop's bookmark says nothing of them."""
+        """With `for_rewind`, ignore the bookmark, because the application may have truncated the messages."""
         messages = self._format.read(self._messages)
         names: dict[str, str] = {}
-        called = dict(self._answered.keys())  # the provider may keep the calls themselves
+        # Fallback for tool names, in case the provider stores the calls server-side.
+        called = dict(self._answered.keys())
         answered: Counter[tuple[str, str]] = Counter()
         for message in messages:
             names.update((call.tool_call_id, call.name) for call in message.calls)
             if message.answers is not None and not rules.is_stand_in(text_of(message.item)):
                 answered[message.answers, names.get(message.answers) or called.get(message.answers, "")] += 1
         if self._has_asked and not is_earlier:
-            answered &= self._answered  # the program may have made up an answer after a timeout of its own
+            # Count only results from `call`. The application may have inserted its own after a timeout.
+            answered &= self._answered
         return History(
             self._conversation,
             None if is_earlier else self._bookmark,
@@ -208,6 +212,7 @@ class ToolLoop:
         for asked, call in reversed(found.for_each(history.unanswered)):
             text = rules.stand_in() if call is None else self._restored_answer(call, found)
             added.append(form.answer(asked.tool_call_id, text))
+        # A filler assistant message, which some providers require between a tool result and a user message.
         bridge = text_item("assistant", rules.BRIDGE)
         if form.needs_bridge and rules.lacks_bridge([*history.messages, *form.read(added)]):
             added.append(bridge)
@@ -233,10 +238,10 @@ class ToolLoop:
     # ---- for each tool call -----------------------------------------------------------------------------------------
 
     async def call(self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str) -> Any:
-        """Run a tool call of the model, and return the text that answers it, or the content blocks of `render`.
+        """Run one of the model's tool calls, and return the text or content blocks to send back.
 
-        A plain function runs in a thread. Equal ids and arguments at the same place of a turn are the same call, in
-        every process. Raises FenceAwayError, SupersededError, and the errors of a tool that is not fenced.
+        Sync functions run in a thread. Calls with the same ids and arguments at the same position in a turn are
+        deduplicated across processes. Raises FenceAwayError, SupersededError, and any exception from an unfenced tool.
         """
         with self._answering(tool_call_id, name):
             try:
@@ -248,7 +253,7 @@ class ToolLoop:
     def call_blocking(
         self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str
     ) -> Any:
-        """`call` for a program without an event loop. The tool must be a plain function."""
+        """Blocking version of `call`. The tool must be a sync function."""
         if inspect.iscoroutinefunction(self._tools.get(name)):
             raise UsageError(f"{name} is `async def`: write `await loop.call(…)`")
         with self._answering(tool_call_id, name):
@@ -260,7 +265,7 @@ class ToolLoop:
 
     @contextmanager
     def _answering(self, tool_call_id: str, name: str) -> Iterator[None]:
-        """A call whose block is cancelled, or raises, stays open."""
+        """There is deliberately no `finally`: a call that is cancelled or raises stays open."""
         open_calls = self._open_calls
         open_calls.append(tool_call_id)
         yield
@@ -270,7 +275,7 @@ class ToolLoop:
     def _prepared(
         self, name: str, arguments: str | Mapping[str, Any], response_id: str, tool_call_id: str
     ) -> tuple[ModelCall, Callable[[], Any]]:
-        """Raises NotDone for a mistake of the model."""
+        """Return the call's description and the bound function. Raises NotDone for a bad tool name or arguments."""
         if not response_id:
             raise UsageError("response_id is empty. If the provider sends none, make a uuid4 for each response")
         function = self._tools.get(name)
@@ -297,7 +302,7 @@ class ToolLoop:
         return call, partial(function, **values)
 
     def _reply_with(self, response_id: str) -> _Reply:
-        """The history is read once for all calls of a reply."""
+        """Cached, so that the history is parsed only once per reply."""
         reply = self._reply
         if reply is None or reply.response_id != response_id or not self._has_only_gained_answers(reply.messages):
             messages = self._format.read(self._messages)
@@ -311,7 +316,7 @@ class ToolLoop:
         return self._messages[: len(before)] == before and all(one.kind is MessageKind.ANSWER for one in added)
 
     def _position(self, messages: list[Message[Any]], turn: Turn | None) -> str:
-        """Names the newest reply by its turn and its number, because some servers send constant ids."""
+        """Identify the latest reply by its turn and sequence number, because some servers send constant ids."""
         kinds = [message.kind for message in messages]
         if self._ids is not None:
             request = max((at for at, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
@@ -323,37 +328,38 @@ class ToolLoop:
     # ---- after the final reply --------------------------------------------------------------------------------------
 
     async def end_turn(self) -> None:
-        """Record that the model has received the turn's calls. Without turn ids, store its reply first.
+        """Record that the model has seen the turn's results. Without turn ids, store the final reply first.
 
-        A turn that was stopped during a call has not ended, so this does nothing then. Raises SupersededError.
+        Does nothing if the turn was interrupted during a call. Raises SupersededError.
         """
         await restoring.end_turn(self._fence, self._ended(), self._bookmark)
 
     def end_turn_blocking(self) -> None:
-        """`end_turn` for a program without an event loop."""
+        """Blocking version of `end_turn`."""
         restoring.end_turn_blocking(self._fence, self._ended(), self._bookmark)
 
     def _ended(self) -> History:
+        # A history without a turn makes `end_turn` a no-op.
         if self._open_calls:
             return History(self._conversation)
         return History(self._conversation, turn=self._turn_of(self._format.read(self._messages)))
 
     def _is_exclusive_first_turn(self) -> bool:
-        """`after` is also None if the program has left it out, so the messages must agree."""
+        """`after=None` may just mean that it was omitted, so check that the messages contain no model reply."""
         kinds = [message.kind for message in self._format.read(self._messages)]
         return self._run is not None and MessageKind.MODEL not in kinds
 
     async def rewind(self) -> TakenBack:
-        """Roll back the calls that were made after the turn `after`, or else after `messages`, an earlier history.
+        """Roll back the calls made after the turn `after` or, without it, after the end of `messages`.
 
-        Raises UsageError, and undoes nothing, if the log does not show that place.
+        Raises UsageError, without undoing anything, if that point cannot be located in the log.
         """
         if self._ids is not None and (self._ids.after is not None or self._is_exclusive_first_turn()):
             return await self._fence.rollback(self._conversation, after_turn=self._ids.after)
         return await restoring.rollback_to(self._fence, self._history(is_earlier=True))
 
     def rewind_blocking(self) -> TakenBack:
-        """`rewind` for a program without an event loop."""
+        """Blocking version of `rewind`."""
         if self._ids is not None and (self._ids.after is not None or self._is_exclusive_first_turn()):
             return self._fence.rollback_blocking(self._conversation, after_turn=self._ids.after)
         return restoring.rollback_to_blocking(self._fence, self._history(is_earlier=True))

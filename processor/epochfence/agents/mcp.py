@@ -1,9 +1,8 @@
-"""A fence for the tools of an MCP server.
+"""Adapter for servers built on the `mcp` package.
 
-If a client may repeat a request after a timeout or a crash, it names the call with a key in the request's `_meta`.
-Without this key, each request is a new call, and it is undone if its client cancels it.
-
-With `"dev.epochfence/conversation": "trip-7"` in `_meta`, the call belongs to a conversation.
+A client that may retry after a timeout or crash sends an idempotency key in the request's `_meta`. Without one, every
+request is a new call, which is undone if the client cancels it. Adding `"dev.epochfence/conversation": "trip-7"` to
+`_meta` assigns the call to a conversation.
 
 Example:
 
@@ -70,12 +69,12 @@ MCP_CONVERSATION = f"{MCP_PREFIX}conversation"
 
 _MOST_BOOKMARKS = 10_000
 _ERRORS_FOR_CLIENTS = {"fastmcp.ToolError", "mcp.ToolError"}
-"""No server masks these."""
+"""Servers never mask the messages of these exceptions."""
 _OWN_TYPES: TypeAdapter[Any] = TypeAdapter(ContentBlock | CallToolResult)
 
 
 class FencedTools(Extension):
-    """Fences the tools that the fence was opened with. Other tools run without a fence."""
+    """Fences the tools passed to `Fence.open`. Other tools run unfenced."""
 
     identifier = "dev.epochfence/fence"
 
@@ -85,7 +84,7 @@ class FencedTools(Extension):
     async def intercept_tool_call(
         self, params: CallToolRequestParams, ctx: ServerRequestContext[Any, Any], call_next: CallNext
     ) -> HandlerResult:
-        """Run a client's call of a tool in the fence, and append the notes of its conversation to the answer."""
+        """Run a tool call through the fence, and append the conversation's rollback notices to the result."""
         request = McpToolRequest(self._fence, params.name, *sender_of(ctx))
         try:
             result = await request.around(request.call(params.arguments), lambda: call_next(ctx))
@@ -96,7 +95,7 @@ class FencedTools(Extension):
         return result
 
     def add_to(self, server: Any) -> None:
-        """Fence the tools of a `mcp.server.fastmcp.FastMCP`, the server of version 1, which has no extensions."""
+        """Install the fence on a `mcp.server.fastmcp.FastMCP` from mcp 1.x, which does not support extensions."""
         if not IS_VERSION_1:
             raise UsageError("with version 2 of mcp, write MCPServer(…, extensions=[FencedTools(fence)])")
         inner = server._mcp_server
@@ -113,7 +112,7 @@ class FencedTools(Extension):
 
 
 class AsksClientError(Exception):
-    """For the `execute` of `McpToolRequest.run`: the tool needs more from its client before it does anything."""
+    """Raised by the `execute` callback of `McpToolRequest.run` to request client input before having any effect."""
 
     @property
     def question(self) -> Any:
@@ -122,11 +121,11 @@ class AsksClientError(Exception):
 
 
 class McpToolRequest:
-    """A client's request to call a tool. `one` is an object that only this request has."""
+    """A client's `tools/call` request. `request_handle` is any weakly referenceable object unique to the request."""
 
     _ids: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()
     _bookmarks: ClassVar[WeakKeyDictionary[Fence, BoundedDict[str, str | None]]] = WeakKeyDictionary()
-    """How far each conversation was told. A server has no history, so a new process tells it again."""
+    """The position up to which each conversation was notified. Kept only in memory, so a restart repeats notices."""
 
     def __init__(self, fence: Fence, name: str, meta: Mapping[str, Any] | None, one: Any) -> None:
         self._fence = fence
@@ -141,11 +140,11 @@ class McpToolRequest:
             self.conversation = conversation_of(conversation, client_id=user.client_id, subject=subject_of(user))
 
     def _id_of(self, one: Any) -> str:
-        """An id for the request. A retry within the server gets the same id."""
+        """Return a generated request id that stays the same across server-side retries."""
         return self._ids.setdefault(one, call_ids.mint())
 
     def call(self, arguments: dict[str, Any] | None) -> ModelCall:
-        """The request as the fence knows it."""
+        """Describe the request for `Fence.around`."""
         return ModelCall(
             lambda: self.identity,
             self._name,
@@ -160,7 +159,7 @@ class McpToolRequest:
         )
 
     async def around(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
-        """Run the tool in `Fence.around`. Raises MCPError if the log does not answer: that is no answer of the tool."""
+        """Run `handler` in `Fence.around`. An unavailable log raises MCPError instead of producing a tool result."""
         error_texts: list[str] = []
 
         async def execute() -> Any:
@@ -178,7 +177,7 @@ class McpToolRequest:
             return await self._fence.around(call, execute)
 
     async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:
-        """`Fence.run` for this request. Programs written for version 0.2.0 may use it."""
+        """Run the request with the legacy `Fence.run`, for programs written against 0.2.0."""
         asks = (AsksClientError, InputRequiredResult)
         undo = not self.may_come_again
         with _as_protocol_error(), _masking_like_server([]):
@@ -187,14 +186,15 @@ class McpToolRequest:
             )
 
     async def notes(self) -> list[TextContent]:
-        """Texts for the end of the answer, about the conversation's calls that were rolled back since its last one."""
+        """Fetch notices about the conversation's calls that were rolled back since its previous result."""
         if self.conversation is None:
             return []
         bookmarks = self._bookmarks.setdefault(self._fence, BoundedDict(_MOST_BOOKMARKS))
         try:
             bookmark = bookmarks.get(self.conversation)
             missed = await self._fence.missed(self.conversation, bookmark=bookmark, is_known=lambda *call: True)
-        except EpochfenceError:  # the tool has answered, and its next answer brings the notes
+        # Do not lose the tool's result over this. The next result will carry the notices.
+        except EpochfenceError:
             return []
         bookmarks[self.conversation] = missed.bookmark
         texts = [news.for_a_tool for news in missed.news if news.audience is Audience.EVERY]
@@ -202,7 +202,7 @@ class McpToolRequest:
 
 
 def conversation_of(name: str, *, client_id: str, subject: str | None) -> str:
-    """The id in the log of a conversation that a signed-in client has named. No other user can name the same one."""
+    """Return the logged id of an authenticated client's conversation, namespaced so that users cannot collide."""
     return call_ids.for_business_key("mcp", client_id, f"user:{subject or ''}", name).removeprefix("key/")
 
 
@@ -219,7 +219,7 @@ def _as_protocol_error() -> Iterator[None]:
 
 @contextmanager
 def _masking_like_server(error_texts: list[str]) -> Iterator[None]:
-    """The server has made `error_texts` from NotDone, so they show whether it masks the errors of this tool."""
+    """Hide error details in NotDone if the server hides them too, judging by the `error_texts` that it produced."""
     try:
         yield
     except NotDone as error:
@@ -236,7 +236,7 @@ def _text_in(meta: Mapping[str, Any] | None, field: str) -> str | None:
 
 
 def _as_returned(answer: Any) -> Any:
-    """Convert JSON back to the protocol's own types of answers, such as a picture. Other answers stay JSON."""
+    """Convert stored JSON back to MCP types, such as images, if it round-trips exactly. Other values stay JSON."""
     if isinstance(answer, list):
         return [_as_returned(one) for one in answer]
     with suppress(ValidationError):

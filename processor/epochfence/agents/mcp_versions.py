@@ -1,6 +1,6 @@
-"""The differences between the versions 1 and 2 of the package `mcp`, and between FastMCP 3 and 4, which build on them.
+"""Compatibility shims for `mcp` 1 and 2, and for FastMCP 3 and 4, which build on them.
 
-Packages such as langchain-mcp-adapters need version 1, and a program can have only one version.
+Both are supported because packages such as langchain-mcp-adapters pin version 1.
 """
 
 import re
@@ -17,7 +17,7 @@ with extra("mcp"):
 
 
 def require(package: str, installed: str, *, lowest: tuple[int, int]) -> None:
-    """Raise ImportError if a package is older than the fence needs. The package's extra has the same name."""
+    """Raise ImportError if `package` is too old, suggesting the extra of the same name."""
     if tuple(map(int, re.findall(r"\d+", installed))) < lowest:
         problem = f"{package} {installed} is too old for the fence"
         raise ImportError(f"{problem}: this needs the extra `{package}`: {install_command(package)}", name=package)
@@ -44,15 +44,15 @@ if TYPE_CHECKING or not IS_VERSION_1:
     from mcp_types import InputRequiredResult as InputRequiredResult
 
     def protocol_error(message: str) -> Exception:
-        """An error that reaches the client as an error of the protocol, and not as the answer of a tool."""
+        """Build an exception that reaches the client as a JSON-RPC error rather than a tool result."""
         return exceptions.MCPError(types.INTERNAL_ERROR, message)
 
     def sender_of(context: Any) -> tuple[Mapping[str, Any] | None, object]:
-        """The `_meta` of a request, and an object that only this request has."""
+        """Return the request's `_meta` and an object that is unique to the request."""
         return context.meta, context.session
 
     def subject_of(user: AccessToken) -> str | None:
-        """The id of a signed-in user."""
+        """Return the authenticated user's id."""
         return user.subject
 
 else:
@@ -65,21 +65,21 @@ else:
     Extension = object
 
     class InputRequiredResult:
-        """No tool returns this: in version 1 a tool waits for the answer to its question."""
+        """Placeholder that is never returned: in version 1, a tool awaits client input instead."""
 
     class _OneRequest:
-        """In version 1 all requests of a client have the same session, and a context has no hash."""
+        """Identifies a request. In version 1, a client's requests share one session, and contexts are unhashable."""
 
     def protocol_error(message: str) -> Exception:
-        """Version 1 turns each other class into the answer of a tool. It sends this one with the code that it has."""
+        """Build a JSON-RPC error, using the only exception class that version 1 does not turn into a tool result."""
         error = exceptions.UrlElicitationRequiredError([], message)
         error.error = types.ErrorData(code=types.INTERNAL_ERROR, message=message)
         return error
 
     def sender_of(context: Any) -> tuple[Mapping[str, Any] | None, object]:
-        """The `_meta` of a request, and an object that only this request has."""
+        """Return the request's `_meta` and an object that is unique to the request."""
         return dict(context.meta or ()), vars(context).setdefault("_epochfence", _OneRequest())
 
     def subject_of(user: AccessToken) -> str | None:
-        """The id of a signed-in user. FastMCP 3 has it only among the claims."""
+        """Return the authenticated user's id. FastMCP 3 provides it only in the claims."""
         return user.subject or (user.claims or {}).get("sub")

@@ -1,4 +1,4 @@
-"""The metrics of an agent, for prometheus-client. Calls are counted from the import of this module on."""
+"""Prometheus metrics for an agent. Call counting starts when this module is imported."""
 
 import os
 from collections.abc import Iterator
@@ -60,7 +60,7 @@ class FenceCollector(Collector):
     """
 
     def collect(self) -> Iterator[Metric]:
-        """The present values."""
+        """Yield the current metrics."""
         gauges = {
             name: GaugeMetricFamily(_PREFIX + name, text, labels=labels)
             for texts, labels in ((_GAUGES_OF_AN_AGENT, ["agent"]), (_GAUGES_OF_A_TOOL, ["agent", "tool"]))
@@ -75,17 +75,19 @@ class FenceCollector(Collector):
                 gauges["pending_undos"].add_metric([agent, tool], len(ages_s))
                 gauges["oldest_pending_undo_age_seconds"].add_metric([agent, tool], max([0, *ages_s.values()]))
                 for outcome in OUTCOMES:
-                    _calls.labels(agent, tool, outcome)  # `increase` misses the first call unless it has seen a 0
+                    # Create the series at 0, or PromQL's `increase` would miss the first call.
+                    _calls.labels(agent, tool, outcome)
             for tool, ages_s in _ages_s(fences, State.NEEDS_A_PERSON).items():
                 gauges["escalated_calls"].add_metric([agent, tool], len(ages_s))
         yield from gauges.values()
-        if "PROMETHEUS_MULTIPROC_DIR" not in os.environ:  # otherwise MultiProcessCollector has their sums
+        # In multiprocess mode, MultiProcessCollector already exports these.
+        if "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
             yield from _calls.collect()
             yield from _overhead.collect()
 
 
 def _open_fences() -> dict[str, list[Fence]]:
-    """The fences of this process by their name. A series must not appear twice."""
+    """Group this process's fences by agent name, so that no series is emitted twice."""
     by_name: dict[str, list[Fence]] = {}
     for fence in OPEN_FENCES.copy():
         if isinstance(fence, Fence) and fence._core.home.is_this_process:
@@ -94,7 +96,7 @@ def _open_fences() -> dict[str, list[Fence]]:
 
 
 def _ages_s(fences: list[Fence], state: State) -> dict[str, dict[str, float]]:
-    """Tool -> call_id -> the time for which the call has been in this state."""
+    """Return {tool: {call_id: seconds spent in `state`}}."""
     ages_s: dict[str, dict[str, float]] = {tool: {} for fence in fences for tool in fence.tools}
     for fence in fences:
         now_ms = fence._core.calls.log.now_ms()

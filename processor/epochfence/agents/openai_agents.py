@@ -1,4 +1,7 @@
-"""A fence for the tools of an agent of OpenAI Agents.
+"""Adapter for the OpenAI Agents SDK.
+
+`fenced_tool` runs a tool's calls through `Fence.around`. `fenced_run` installs an input filter that *restores* the
+history before each model request: it adds logged calls that are missing, e.g. after a crash, and reports rollbacks.
 
 Example:
 
@@ -72,18 +75,20 @@ Scope = Callable[[ToolContext[Any]], str]
 Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
 
 _REQUEST: ContextVar[openai_agents_items.RequestRestorer | None] = ContextVar("epochfence_request", default=None)
-"""The newest request to the model, for the tools and hooks that handle its reply."""
+"""The restorer of the latest model request, for the tools and hooks that handle the reply."""
 
 _PassesThroughTools: Any = getattr(exceptions, "_HandoffGuardrailConfigError", exceptions.UserError)
 
 
 class RunEndsError(FenceAwayError, _PassesThroughTools):
-    """FenceAwayError as a UserError of the framework. A sub-agent's tool turns any other error into a text for the
-    outer model."""
+    """The log is unavailable, so the run must end.
+
+    It derives from the SDK's UserError, because a sub-agent's tool turns other errors into text for the parent model.
+    """
 
 
 class SupersededError(exclusive_runs.SupersededError, _PassesThroughTools):
-    """The core's SupersededError as such an error."""
+    """A newer run or a rollback replaced this exclusive run. Propagates through sub-agents like RunEndsError."""
 
 
 @contextmanager
@@ -102,13 +107,12 @@ def _ending_the_run() -> Iterator[None]:
 def fenced_tool(
     function: Callable[..., Any] | FunctionTool, fence: Fence, *, scope: Scope | None = None, **options: Any
 ) -> FunctionTool:
-    """Make a FunctionTool of a function under `fenced`. It takes the options of `function_tool`.
+    """Create a FunctionTool from a `@fenced` function. `options` are passed to `function_tool`.
 
-    It also takes a FunctionTool that calls fenced functions, such as `agent.as_tool(…)`, and returns a copy.
+    Also accepts a FunctionTool that calls fenced functions, such as `agent.as_tool(…)`, and returns a copy. `scope`
+    returns the conversation id, which defaults to the `group_id` of the RunConfig or trace.
 
-    `scope`: returns the conversation's id. The default is the `group_id` of the run's RunConfig or its trace.
-
-    This framework cannot resume a run that was cancelled, so the open calls of such a run are undone.
+    The SDK cannot resume a cancelled run, so cancelling one undoes its running calls.
     """
     if isinstance(function, FunctionTool):
         if options:
@@ -135,9 +139,9 @@ def _enclose(
     tool: FencedTool | None,
     scope: Scope | None,
 ) -> None:
-    """Let each call of the tool run in `Fence.around`.
+    """Patch the tool in place so that its calls run through `Fence.around`.
 
-    The framework's own invoker stays outermost, if the tool has one: approvals check the arguments only through it.
+    The SDK's own invoker, if any, must stay outermost, because approvals rely on it to check the arguments.
     """
     holder, name = invoker_of(made)
     invoke: Invoke = getattr(holder, name)
@@ -153,7 +157,8 @@ def _enclose(
             restores.invoked.add(context.tool_call_id)
         elif tool is not None:
             _warn_that_nothing_is_restored()
-        identity = cache(partial(_identity_of, context, scope))  # a sub-agent's requests change the run's count
+        # Cached, because the identity includes the run's request count, which a sub-agent would increase.
+        identity = cache(partial(_identity_of, context, scope))
         turn = _turn_of(context)
         call = ModelCall(
             identity,
@@ -199,7 +204,7 @@ def _find_exclusive_run(context: ToolContext[Any]) -> ExclusiveRun | None:
 
 
 def _turn_of(context: ToolContext[Any]) -> Turn | None:
-    """A run that resumes after an approval has made no request yet."""
+    """Prefer explicit turn ids, because a run resumed after an approval has not made a model request yet."""
     if ids := _ids_of(context):
         return Turn(ids)
     request = _REQUEST.get()
@@ -207,11 +212,9 @@ def _turn_of(context: ToolContext[Any]) -> Turn | None:
 
 
 def _identity_of(context: ToolContext[Any], scope: Scope | None) -> CallIdentity:
-    """The identity: the conversation, the model's response, the tool_call_id, and the number among the run's equal
-    calls.
+    """Identify a call by conversation, model response, tool_call_id and position among identical calls.
 
-    The framework has no id for a response. So it is identified by the input of the run, its number in the run, and the
-    call.
+    The SDK provides no response id here, so one is derived from the run's input, its request count and the call.
     """
     group = None
     if context.run_config is not None:
@@ -230,14 +233,14 @@ def _identity_of(context: ToolContext[Any], scope: Scope | None) -> CallIdentity
 
 _ORDINALS: WeakKeyDictionary[ToolContext[Any], int] = WeakKeyDictionary()
 _EQUAL_CALLS: dict[int, Counter[CallIdentity]] = {}
-"""id() of a run's usage object -> numbers of its calls by identity."""
+"""Keyed by the id() of the run's usage object."""
 
 
 def _ordinal_of(context: ToolContext[Any], identity: CallIdentity) -> int:
-    """The number of a call among the equal calls of its run. A retry gets the same number.
+    """Return the call's position among identical calls in its run. A retry gets the same position.
 
-    Two sub-agents that run in parallel (`Agent.as_tool`) may make equal calls, and the framework does not say which one
-    makes this call. A run and its sub-agents share one usage object. Every run has its own.
+    Parallel sub-agents (`Agent.as_tool`) can make identical calls, and the SDK does not say which one is calling. The
+    usage object identifies the run, since it is shared only by a run and its sub-agents.
     """
     if context not in _ORDINALS:
         run = id(context.usage)
@@ -249,7 +252,7 @@ def _ordinal_of(context: ToolContext[Any], identity: CallIdentity) -> int:
     return _ORDINALS[context]
 
 
-# ---- the model ------------------------------------------------------------------------------------------------------
+# ---- model requests --------------------------------------------------------------------------------------------------
 
 
 def fenced_run(
@@ -263,16 +266,17 @@ def fenced_run(
     exclusive: bool = False,
     **options: Any,
 ) -> RunConfig:
-    """A RunConfig that names the conversation. It takes the options of RunConfig.
+    """Create a RunConfig for a conversation. `options` are passed to RunConfig.
 
-    Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
+    Before each model request, it adds calls missing from the history and reports rollbacks.
 
-    - `session`: the session of the run. The additions are stored in it, and a call that it has is never missing, even
-      if the run reads only its newest items. Without a session, the additions are stored in the log.
-    - `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
-    - `turn`, `after`: the id of the user's message, and the `turn` of the newest turn that the application has stored.
-    - `exclusive`: a newer exclusive run, or a rollback after a turn, ends this run with SupersededError. The RunConfig
-      stands for the run, so make a new one for each.
+    - `session`: the run's session, in which the additions are stored. A call in the session never counts as missing,
+      even if the run reads only the latest items. Without a session, the additions are stored in the log.
+    - `restore`: "notes" adds the calls as text, and "nothing" leaves the history unchanged.
+    - `turn`: the id of the user's message.
+    - `after`: the id of the last turn that the application has stored.
+    - `exclusive`: fail with SupersededError once a newer exclusive run or a rollback with `after_turn` starts. The
+      RunConfig identifies the run, so create a new one each time.
     """
     must_be(str, conversation=conversation)
     if not conversation:
@@ -286,9 +290,9 @@ def fenced_run(
 
 
 async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> TakenBack:
-    """Roll back the conversation's calls after these items, and report them. The items are an earlier history.
+    """Roll back the calls made after `items`, an earlier state of the history, and return a report.
 
-    Raises UsageError, and undoes nothing, if the log does not show where they end.
+    Raises UsageError, without undoing anything, if the end of `items` cannot be located in the log.
     """
     whole = openai_agents_items.with_additions(items, await openai_agents_items.stored_additions(fence, conversation))
     return await restoring.rollback_to(fence, openai_agents_items.earlier_history(conversation, whole))
@@ -296,7 +300,7 @@ async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> 
 
 @dataclass(frozen=True)
 class _RestoringFilter:
-    """A `call_model_input_filter`. `then` is the program's own."""
+    """A `call_model_input_filter` that restores the history and then runs the application's own filter."""
 
     fence: Fence
     conversation: str
@@ -335,7 +339,7 @@ class _RestoringFilter:
 
 
 def _watch_final_output(agent: Agent[Any]) -> None:
-    """A RunConfig has no hook for the end of a run, so the agent's own is extended. The object stays the same."""
+    """Patch the agent's `on_end` hook in place, because RunConfig has no hook for the end of a run."""
     if agent.hooks is None:
         agent.hooks = AgentHooks()
     if getattr(agent.hooks.on_end, "func", None) is not _end_turn:
@@ -351,9 +355,10 @@ async def _end_turn(own_hook: Callable[..., Awaitable[None]], context: Any, agen
 
 
 def _enclose_if_needed(tool: FunctionTool, *, is_exclusive: bool) -> None:
-    """A tool under `fenced` needs its identity. A sub-agent inherits the filter, and needs a history of its own.
+    """Wrap a tool that was not passed through `fenced_tool`, if the fence needs to see its calls.
 
-    Any other tool may start a sub-agent itself, which an exclusive run must cover.
+    A fenced tool needs a call identity. A sub-agent inherits the filter but needs a separate history. In an exclusive
+    run, every tool is wrapped, since any of them might start a sub-agent.
     """
     fenced = tool_of(tool)
     if fenced is not None or tool._is_agent_tool:

@@ -1,6 +1,10 @@
-"""A fence for the tools of a Pydantic AI agent.
+"""Adapter for Pydantic AI agents.
 
-If a tool may raise ModelRetry before it does anything, declare this: `@fenced(no_effect=ModelRetry, …)`.
+`FenceCapability` runs each tool call through `Fence.around`. Before each model request it also *restores* the history:
+it adds logged calls and results that are missing, e.g. after a crash, and a text notice about rollbacks. A *bookmark*
+in the message metadata records how far the history is up to date.
+
+If a tool may raise ModelRetry before it has any effect, declare that with `@fenced(no_effect=ModelRetry, …)`.
 
 Example:
 
@@ -77,13 +81,13 @@ with extra("pydantic-ai"):
 
 _ADDED = "epochfence_restored"
 _NOTE = "epochfence_note"
-"""The key in a response's metadata for the note that the model has read before that response."""
+"""Response metadata: the notice that the model saw before this response."""
 _IN_PLACE = "epochfence_in_place"
-"""The key in a new message's metadata for the answers that were put into an older message."""
+"""Metadata on a new message: the results that were inserted into an older message."""
 _SUCCESSES = "epochfence_successes"
-"""The key in a response's metadata for the call_ids of its calls whose success was restored.
+"""Response metadata: the call_ids of its calls that were restored as successful.
 
-The bookmark does not suffice: the framework merges requests that follow each other, and drops their metadata.
+The bookmark is not enough, because the framework merges consecutive requests and drops their metadata.
 """
 _NOTE_KEY = "note_from_the_program"
 _ASKS = (ApprovalRequired, CallDeferred)
@@ -93,11 +97,12 @@ _CONTENT: TypeAdapter[Any] = TypeAdapter(ToolReturnContent)
 
 
 class FenceCapability(AbstractCapability[Any]):
-    """Fences the tools that the fence was opened with. Other tools run without a fence.
+    """Fences the tools passed to `Fence.open`. Other tools run unfenced.
 
-    Before each request to the model it adds the calls that the history lacks, and says which calls were rolled back.
-    `restore`: "notes" adds the calls as a text, and "nothing" leaves the history as it is.
-    A run declares its turn with both `turn` and `after` in its `metadata`, and may add `exclusive`.
+    Before each model request, it adds calls missing from the history and reports rollbacks. `restore="notes"` adds the
+    calls as text, and `restore="nothing"` leaves the history unchanged.
+
+    To identify a run's turn, set both `turn` and `after`, and optionally `exclusive`, in its `metadata`.
     """
 
     _run: ExclusiveRun | None = None
@@ -111,7 +116,7 @@ class FenceCapability(AbstractCapability[Any]):
         return CapabilityOrdering(position="innermost")
 
     async def for_run(self, ctx: RunContext[Any]) -> AbstractCapability[Any]:
-        """An exclusive run gets a copy that has its state."""
+        """Return a stateful copy for an exclusive run (one that a newer run supersedes), otherwise `self`."""
         if not is_exclusive(ctx.metadata):
             return self
         own = copy(self)
@@ -122,9 +127,9 @@ class FenceCapability(AbstractCapability[Any]):
         return TurnIds.of_run(ctx.metadata, ctx.run_id, self._run)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
-        """Let the user write again after a crash in a fenced tool.
+        """Allow a new prompt after a crash in a fenced tool.
 
-        The framework refuses a new prompt after unanswered calls, unless their response is marked as interrupted.
+        The framework rejects a prompt that follows unanswered calls, unless their response is marked as interrupted.
         """
         if await self._follows_a_crash(ctx):
             ctx.messages[-1] = replace(ctx.messages[-1], state="interrupted")
@@ -144,7 +149,7 @@ class FenceCapability(AbstractCapability[Any]):
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
     ) -> Any:
-        """Run a tool call of the model in the fence."""
+        """Run a tool call through the fence, unless a recorded result is being replayed."""
         if recorded_answer.RECORDED.get() is not None:
             return await handler(args)
         tool = self._fence.tool_of(_function_of(ctx, call.tool_name))
@@ -174,15 +179,17 @@ class FenceCapability(AbstractCapability[Any]):
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any
     ) -> ModelResponse:
-        """Restore the history, and ask the model. This hook sees the history before a history processor trims it."""
+        """Restore the history, then call the model. This hook runs before history processors trim the messages."""
         newest = ctx.messages[-1]
-        if not isinstance(newest, ModelRequest):  # the model continues a response that it has paused
+        # The model is continuing a paused response.
+        if not isinstance(newest, ModelRequest):
             return await handler(request_context)
         _put_back_answers(ctx.messages, request_context)
         _put_back_notes(ctx.messages, request_context)
         tools = {tool.name for tool in request_context.model_request_parameters.function_tools}
         history = _history_of(ctx.conversation_id, ctx.messages, tools, self._read_ids(ctx))
-        if ctx.messages[_newest_response(ctx.messages)].run_id != ctx.run_id:  # the run has answered no call yet
+        # If the last response came from another run, this is the run's first model request.
+        if ctx.messages[_newest_response(ctx.messages)].run_id != ctx.run_id:
             history = replace(history, answers_to=partial(_answers_to, ctx.messages), begins_run=True)
         found = await restoring.restored(self._fence, history, self._restore)
 
@@ -201,7 +208,8 @@ class FenceCapability(AbstractCapability[Any]):
         _store(BOOKMARK, found.bookmark, ctx.messages[-1])
         _store(_IN_PLACE, in_place, ctx.messages[-1])
 
-        # A UI adapter sends the response's metadata to the browser, but not the added messages.
+        # A UI adapter sends the response's metadata to the browser, but not restored messages. If there are any, a
+        # bookmark on the response would wrongly mark the browser's history as up to date.
         has_added = any(one.run_id == ctx.run_id and _ADDED in (one.metadata or {}) for one in ctx.messages)
         response: ModelResponse = await handler(request_context)
         _store(_NOTE, found.note, response)
@@ -215,7 +223,7 @@ class FenceCapability(AbstractCapability[Any]):
     async def _answer_in_place(
         self, unanswered: Sequence[AskedCall], found: Restored, ctx: RunContext[Any], request: ModelRequestContext
     ) -> str | None:
-        """Answer the open calls of the newest response if one of them is lost. Returns the answers as JSON."""
+        """If a lost result was recovered, complete the last response's open calls and return their results as JSON."""
         if not found.in_place:
             return None
         answers = []
@@ -234,12 +242,13 @@ class FenceCapability(AbstractCapability[Any]):
         return ModelMessagesTypeAdapter.dump_json([ModelRequest(for_a_browser)]).decode()
 
     async def _answer_to(self, call: MissedCall, found: Restored, ctx: RunContext[Any]) -> ToolReturnPart:
-        """The answer to a restored call. It includes a ToolReturn's `content`, which must not get the user's role."""
+        """Build a restored call's result. `ToolReturn.content` is merged in, to keep it out of the user role."""
         part = partial(ToolReturnPart, call.name, tool_call_id=call.tool_call_id)
         if call.error is not None:
             return part(str(call.error), outcome="failed")
         tool = self._fence.tool_of(_shown_function_of(ctx, call.name))
-        if tool is None or tool.name != call.tool:  # another function would really run
+        # If the name now refers to a different function, replaying would actually execute it.
+        if tool is None or tool.name != call.tool:
             return part(found.left_out(call))
         try:
             answer = await _through_the_hooks(call, ctx)
@@ -255,7 +264,7 @@ class FenceCapability(AbstractCapability[Any]):
 
 @dataclass
 class FencedToolset(WrapperToolset[Any]):
-    """The result of `fenced(name=…)(toolset)`: all tools of the toolset, with the named one behind the fence."""
+    """Returned by `fenced(name=…)(toolset)`. Fences the named tool and passes the others through."""
 
     tool_name: str
     request: Callable[..., Awaitable[Any]]
@@ -265,7 +274,7 @@ class FencedToolset(WrapperToolset[Any]):
         return tool_of(self.request)
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
-        """Mark the fenced tool. Raises UsageError if there is none."""
+        """Return the tools, tagging the fenced one in its metadata. Raises UsageError if it is missing."""
         tools = dict(await self.wrapped.get_tools(ctx))
         if self.tool_name not in tools:
             raise unknown_tool(self.tool_name, tools)
@@ -277,7 +286,7 @@ class FencedToolset(WrapperToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        """Call a tool of the toolset, and the named one through its fenced function."""
+        """Call a tool, routing the fenced one through its stub function."""
 
         async def send(arguments: dict[str, Any]) -> Any:
             return await self.wrapped.call_tool(name, arguments, ctx, tool)
@@ -290,9 +299,9 @@ class FencedToolset(WrapperToolset[Any]):
 async def rollback_to(
     fence: Fence, messages: Sequence[ModelMessage], *, conversation_id: str | None = None
 ) -> TakenBack:
-    """Roll back the conversation's calls after these messages, which are an earlier history, and report them.
+    """Roll back the calls made after `messages`, an earlier state of the history, and return a report.
 
-    Raises UsageError, and undoes nothing, if the log does not show where they end.
+    Raises UsageError, without undoing anything, if the end of `messages` cannot be located in the log.
     """
     named = conversation_id or next((one.conversation_id for one in reversed(messages) if one.conversation_id), None)
     marked = max((at for at, one in enumerate(messages) if (one.metadata or {}).get(BOOKMARK)), default=0)
@@ -301,7 +310,7 @@ async def rollback_to(
 
 
 def _as_returned(answer: Any) -> Any:
-    """Convert JSON back to the framework's own types of answers, such as a picture. Other answers stay JSON."""
+    """Convert stored JSON back to the framework's result types, such as images. Other values stay JSON."""
     if isinstance(answer, dict) and answer.get("kind") == "tool-return" and "return_value" in answer:
         return _RETURNED.validate_python(answer)
     return _CONTENT.validate_python(answer)
@@ -311,12 +320,11 @@ def _as_returned(answer: Any) -> Any:
 
 
 def _function_of(ctx: RunContext[Any], name: str) -> object:
-    """The function of a tool. Only its name, if a toolset does not show it."""
     return _shown_function_of(ctx, name) or name
 
 
 def _shown_function_of(ctx: RunContext[Any], name: str) -> object:
-    """The function of a tool below all toolsets that wrap it, or the name that a FencedToolset gives, or None."""
+    """Return a tool's underlying function, its name if a FencedToolset tagged it, or None."""
     tool: Any = (getattr(ctx.tool_manager, "tools", None) or {}).get(name)
     if tool is not None and FENCED_AS in (tool.tool_def.metadata or {}):
         return tool.tool_def.metadata[FENCED_AS]
@@ -327,15 +335,15 @@ def _shown_function_of(ctx: RunContext[Any], name: str) -> object:
 
 
 def _of_renamed(identity: CallIdentity) -> CallIdentity:
-    """Version 0.2.0 took a tool with another name for a function inside of an unfenced tool. Its call_id stays."""
+    """Preserve the call_ids of 0.2.0, which treated a renamed tool as a function called inside an unfenced tool."""
     return CallIdentity(identity.call_id, "beside", "inside")
 
 
 def _identity_of(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
-    """The identity: the conversation, the model's response, and the number of the call among those with the same id.
+    """Identify a call by its conversation, its model response, and its position among calls with the same id.
 
-    A response that no run has made comes from a browser or a program, and gets a new time whenever it is loaded. It is
-    identified by its number in the history and by the user's words before it.
+    A response is normally identified by its timestamp. One without a run_id comes from a browser or the application and
+    gets a new timestamp on every load, so its position and the preceding user prompt are used instead.
     """
     at, response, ordinal = _response_with(ctx, call)
     step = _time_of(response)
@@ -348,7 +356,7 @@ def _identity_of(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
 
 
 def _released_identities(ctx: RunContext[Any], call: ToolCallPart) -> list[CallIdentity]:
-    """Version 0.2.0 identified every response by its time."""
+    """Version 0.2.0 identified every response by its timestamp."""
     _, response, ordinal = _response_with(ctx, call)
     identity = CallIdentity(ctx.conversation_id or "", _time_of(response), call.tool_call_id, ordinal)
     if _is_from_a_run(response):
@@ -365,7 +373,7 @@ def _time_of(response: ModelResponse) -> str:
 
 
 def _response_with(ctx: RunContext[Any], call: ToolCallPart) -> tuple[int, ModelResponse, int]:
-    """The response that has the call, with its position, and the number of the call among those with its id."""
+    """Return (message index, response, position among the response's calls with the same id)."""
     for at in reversed(range(len(ctx.messages))):
         if isinstance(message := ctx.messages[at], ModelResponse):
             same = [part for part in message.tool_calls if part.tool_call_id == call.tool_call_id]
@@ -374,7 +382,7 @@ def _response_with(ctx: RunContext[Any], call: ToolCallPart) -> tuple[int, Model
     raise UsageError(f"no message of the run has a tool call with the id {call.tool_call_id!r}")
 
 
-# ---- the history ----------------------------------------------------------------------------------------------------
+# ---- reading the history ---------------------------------------------------------------------------------------------
 
 
 def _history_of(
@@ -427,7 +435,7 @@ def _answers_to(messages: Sequence[ModelMessage], tool_call_id: str) -> list[Any
 
 
 def _translated(message: ModelMessage) -> list[Message[Any]]:
-    """A response, or each part of a request, as the rules see it."""
+    """Convert a response, or each part of a request, to the framework-independent `Message`."""
     if isinstance(message, ModelResponse):
         kind = MessageKind.RESTORED if _ADDED in (message.metadata or {}) else MessageKind.MODEL
         calls = [AskedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
@@ -453,12 +461,12 @@ def _is_answer(part: Any) -> TypeGuard[ToolReturnPart | RetryPromptPart]:
 
 
 def _is_stand_in(part: Any) -> bool:
-    """The framework closes an interrupted call with an answer of its own, which says nothing about the effect."""
+    """Detect the result generated for an interrupted call, which says nothing about the call's effect."""
     return isinstance(part, ToolReturnPart) and part.outcome == "interrupted"
 
 
 def _exchange(at: int, new: ModelMessage, messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
-    """Replace `messages[at]`, in the run's history and in the messages that are sent."""
+    """Replace `messages[index]` in both the run's history and the outgoing request."""
     old = messages[at]
     messages[at] = new
     request_context.messages = [new if message is old else message for message in request_context.messages]
@@ -470,7 +478,7 @@ def _store(name: str, value: object, message: ModelMessage) -> None:
 
 
 def _texts_in(part: Any) -> list[str]:
-    """The texts of a part in which a note may stand."""
+    """Return the part's strings that could contain a notice."""
     if not isinstance(part, UserPromptPart | ToolReturnPart | RetryPromptPart):
         return []
     content = part.content
@@ -491,7 +499,7 @@ def _text_of(part: UserPromptPart) -> str:
     return "\n".join(item for item in part.content if isinstance(item, str))
 
 
-# ---- answers in place -----------------------------------------------------------------------------------------------
+# ---- filling in lost results -----------------------------------------------------------------------------------------
 
 
 def _newest_response(messages: Sequence[ModelMessage]) -> int:
@@ -499,7 +507,7 @@ def _newest_response(messages: Sequence[ModelMessage]) -> int:
 
 
 def _unanswered(messages: Sequence[ModelMessage]) -> list[AskedCall]:
-    """The calls of the newest response that have no answer. The model has read the stand-ins of all older calls."""
+    """Return the last response's calls that have no result. The model has already seen placeholders for older ones."""
     calls = []
     for message in messages[_newest_response(messages) :]:
         for part in message.parts:
@@ -514,7 +522,7 @@ def _unanswered(messages: Sequence[ModelMessage]) -> list[AskedCall]:
 def _insert_answers(
     response_at: int, answers: Sequence[Any], messages: list[ModelMessage], request_context: ModelRequestContext
 ) -> None:
-    """Put answers into the request after a response, in place of its stand-ins and after its other answers."""
+    """Add results to the request that follows a response, after its existing results, and drop its placeholders."""
     request = messages[response_at + 1]
     assert isinstance(request, ModelRequest)
     parts = [part for part in request.parts if not _is_stand_in(part)]
@@ -524,18 +532,23 @@ def _insert_answers(
 
 
 def _put_back_answers(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
-    """A browser, or a program that stores only `new_messages()`, has not kept the change of the older message."""
+    """Reinsert filled-in results from metadata.
+
+    Browsers, and applications that store only `new_messages()`, do not persist edits to older messages.
+    """
     for at, message in enumerate(messages):
         stored = (message.metadata or {}).get(_IN_PLACE)
         if not isinstance(stored, str):
             continue
         requests = ModelMessagesTypeAdapter.validate_json(stored)
-        if message.run_id is None:  # a browser has sent it, and may have put the address of a private file into it
+        # A message from a browser is untrusted, and could contain the URL of a private file.
+        if message.run_id is None:
             requests = sanitize_messages(requests)
         answers = [part for request in requests for part in request.parts if isinstance(part, ToolReturnPart)]
         ids = [answer.tool_call_id for answer in answers]
         asking = [earlier for earlier in range(at) if _has_call(messages[earlier], ids)]
-        if not asking:  # a trim has cut the call off
+        # The call was trimmed from the history.
+        if not asking:
             continue
         response_at = asking[-1]
         if ids == [call.tool_call_id for call in _unanswered(messages[response_at : response_at + 2])]:
@@ -546,11 +559,11 @@ def _has_call(message: ModelMessage, tool_call_ids: Collection[str]) -> bool:
     return any(isinstance(part, ToolCallPart) and part.tool_call_id in tool_call_ids for part in message.parts)
 
 
-# ---- notes ----------------------------------------------------------------------------------------------------------
+# ---- notices ---------------------------------------------------------------------------------------------------------
 
 
 def _put_back_notes(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
-    """A browser stores a response's metadata, and not the changed request. So does a run that resumes a request."""
+    """Reinsert notices from response metadata. Browsers and resumed runs do not persist the edited request."""
     request_at = None
     for at, message in enumerate(messages):
         if isinstance(message, ModelRequest):
@@ -565,7 +578,6 @@ def _put_back_notes(messages: list[ModelMessage], request_context: ModelRequestC
 
 
 def _add_note(at: int, note: str, messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
-    """Append a note to the request `messages[at]`, in the run's history and in the messages that are sent."""
     old = messages[at]
     assert isinstance(old, ModelRequest)
     parts = [history_rules.Message[Any](_kind_of(part), part) for part in old.parts]
@@ -577,13 +589,14 @@ def _add_note(at: int, note: str, messages: list[ModelMessage], request_context:
 def _kind_of(part: Any) -> MessageKind:
     if isinstance(part, UserPromptPart):
         return MessageKind.USER
-    # The subclasses of ToolReturnPart, and a retry after a validation, have content of a fixed type.
+    # ToolReturnPart subclasses and validation retries have strictly typed content, so they cannot carry a notice.
     if type(part) is ToolReturnPart or (isinstance(part, RetryPromptPart) and isinstance(part.content, str)):
         return MessageKind.ANSWER
     return MessageKind.OTHER
 
 
 def _part_of(message: history_rules.Message[Any]) -> Any:
+    """Return the framework's part, with the message's notice appended to its content."""
     part = message.item
     note = message.note
     if not note or message.kind is MessageKind.NOTE:
@@ -601,9 +614,9 @@ def _part_of(message: history_rules.Message[Any]) -> Any:
 
 
 async def _through_the_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
-    """Run the tool within its toolsets and all capabilities, while its function gives the recorded answer.
+    """Run the call through all toolsets and capabilities, with the tool's function returning the recorded result.
 
-    The arguments are not validated again, because the log lacks the unlogged ones. The call was approved long ago.
+    Validation is skipped because unlogged arguments are unavailable, and approval because the call has already run.
     """
     manager: Any = ctx.tool_manager
     asked = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)

@@ -1,4 +1,8 @@
-"""A ready-made tool, with which a model reads the arguments and the answer of a call that a note names."""
+"""A built-in tool that lets the model read the arguments and result of an earlier call.
+
+The fence's notices to the model omit results and string arguments. Each line ends with a `mark`, an eight-character tag
+that the model can pass to this tool to get the details.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -10,7 +14,7 @@ from epochfence.agents.scope.call_sites import current_conversation
 from epochfence.calls.conversations import with_undo_around
 
 RECALL = "recall_call"
-"""The name of the tool. A note mentions the tool if the model has one of this name."""
+"""Notices mention the tool only if the model has a tool with this name."""
 
 _DESCRIPTION = """Read the arguments and the answer of an earlier tool call that a note from the program names.
 
@@ -22,10 +26,10 @@ Args:
 
 
 def recall_tool(fence: Fence, *, blocking: bool = False) -> Callable[[str], Any]:
-    """Return the function `recall_call(mark)`. Give it to an agent like any other tool, and not to `Fence.open`.
+    """Return the tool `recall_call(mark)`. Pass it to the agent like any other tool, but not to `Fence.open`.
 
-    It only knows the calls of the conversation in which it is called. Its answer has the raw answer of another tool, so
-    give it the guardrails of all fenced tools. `blocking`: a plain function, for an agent without an event loop.
+    It sees only the current conversation. Its output contains another tool's raw result, so apply the guardrails of all
+    fenced tools to it. `blocking=True` returns a sync function, for agents without an event loop.
 
     Example:
 

@@ -1,7 +1,11 @@
-"""Compares a framework's history with the calls of its conversation: see docs/guides/adapters.md.
+"""Reconcile a framework's message history with the calls in the log. See docs/guides/adapters.md.
 
-After a crash or a fork, a history may lack a call whose effect stands. After an undo, it shows an effect that is gone.
-This module finds what to add. `history.rules` says where it goes.
+After a crash or a fork, the history may be missing a booking that exists. After an undo, it shows one that no longer
+does. Before each model request, an adapter describes its messages as a `History` and calls `restored` to learn what to
+add; `history.rules` determines where. `rollback_to` does the reverse (a *rewind*): it undoes calls to match a history.
+
+A *bookmark* is the position in the conversation up to which a history is known to be current. In public names, an
+"answer" is a tool result, and a "note" is a notice from the fence to the model.
 """
 
 import re
@@ -34,7 +38,7 @@ from epochfence.logger import Log
 log = Log()
 
 Restore = Literal["calls", "notes", "nothing"]
-"""How a model gets the calls that its history lacks: as its own tool calls, as a text, or not at all."""
+"""How to show missing calls to the model: as its own tool calls, as a text notice, or not at all."""
 
 BOOKMARK = "epochfence_bookmark"
 """The name under which an adapter stores the bookmark in a history."""
@@ -47,27 +51,27 @@ _SUFFIX = re.compile(r"_restored\d+$")
 
 @dataclass(frozen=True)
 class History:
-    """The facts about a framework's history that the fence needs.
+    """A framework-independent description of a message history.
 
-    - `conversation`: its id. None: the run has no conversation, and nothing is restored.
-    - `bookmark`: the newest one that was stored with the history.
-    - `answered`: the tool_call_id and the tool's name of each answer after the bookmark. Leave out an answer that the
-      framework has made up for an interrupted call.
-    - `said`: the texts of the user and of the tools. A note that stands in them is not given again.
-    - `tool_call_ids`: the ids in the whole history. Providers refuse a history that has one of them twice.
-    - `tools`: the names of the model's tools. A call of another tool is restored as a note. None: any tool.
-    - `unanswered`: the calls that have no answer. A lost one among them is answered in place.
-    - `keeps_ids`: False gives each restored call a new id, by which `history_rules.is_restored_id` knows it.
-    - `successes`: the call_ids of the successes that were restored after the bookmark, under the model's own ids.
-    - `turn`: the result of `turn_of`. With it, a call of an earlier turn is told by a note that says so.
-    - `inserts_earlier_calls`: such a call also comes back in `Restored.calls`, to be put before the user's message.
-    - `has_answer`: whether a success was answered in place, for a history that cannot store `successes`.
-    - `messages`: for a rewind, the messages from the one that has the bookmark, or all if there is no bookmark.
-    - `has_all_calls`: for a rewind, whether the framework has stored each message itself, from the beginning.
-    - `answers_to`: the contents of the answers to a tool_call_id, unless they are known to have come from the fence.
-    - `begins_run`: whether the run has not asked the model yet. Only then can a user's message be a resent one.
-    - `bypassed`: the tool_call_ids of new answers that may not have come from their tools, such as a user's denial.
-    - `list_calls`: returns the id and the tool of each call that the model reads, oldest first. Only a note needs it.
+    - `conversation`: the conversation id. If None, nothing is restored.
+    - `bookmark`: the latest bookmark stored with the history.
+    - `answered`: (tool_call_id, tool name) of each result after the bookmark. Omit placeholder results that the
+      framework generated for interrupted calls.
+    - `said`: the text of user and tool messages. Notices found in it are not repeated.
+    - `tool_call_ids`: all ids in the history. Providers reject duplicates.
+    - `tools`: the names of the model's tools, or None for any. Calls to other tools are restored as notices.
+    - `unanswered`: calls without a result. If the log has the result, it is filled in at the original call.
+    - `keeps_ids`: if False, every restored call gets a new id that `history_rules.is_restored_id` recognizes.
+    - `successes`: call_ids of successful calls restored after the bookmark under their original tool_call_ids.
+    - `turn`: the result of `turn_of`. It lets notices point out that a call belongs to an earlier turn.
+    - `inserts_earlier_calls`: also return such calls in `Restored.calls`, for insertion before the user's message.
+    - `has_answer`: checks whether a success was already filled in, for histories that cannot store `successes`.
+    - `messages`: for a rewind, the messages starting at the bookmark, or all of them if there is none.
+    - `has_all_calls`: for a rewind, whether the framework itself stored every message from the start.
+    - `answers_to`: returns the result contents for a tool_call_id, except those known to come from the fence.
+    - `begins_run`: whether this is the run's first model request. Only then can the user's message be a resend.
+    - `bypassed`: tool_call_ids of new results that may not come from the tool, such as a user's denial.
+    - `list_calls`: returns (tool_call_id, tool name) of each call the model sees, oldest first. Used only for notices.
     """
 
     conversation: str | None
@@ -92,13 +96,13 @@ class History:
 
 @dataclass(frozen=True)
 class Restored:
-    """The additions to a history. Store `bookmark` together with them.
+    """What to add to a history. Store `bookmark` together with the additions.
 
-    - `note`: a text for the end of the newest message of the user or a tool. It is empty if there is nothing to tell.
-    - `calls`: calls to add with their answers.
-    - `in_place`: the answers to calls of `History.unanswered`.
+    - `note`: a notice to append to the latest user or tool message, or "".
+    - `calls`: calls to add, with their results.
+    - `in_place`: results for calls in `History.unanswered`.
 
-    An answer must pass the framework's hooks for tool output. If they cannot be run, the model gets `left_out(call)`.
+    Results must go through the framework's tool output hooks. If those cannot run, send `left_out(call)` instead.
     """
 
     bookmark: str | None = None
@@ -106,14 +110,15 @@ class Restored:
     note: str = ""
     in_place: list[MissedCall] = field(default_factory=list)
     can_recall: bool = False
-    """Whether the model has the tool of `recall_tool`."""
+    """Whether the model has the tool returned by `recall_tool`."""
 
     def as_note(self) -> "Restored":
-        """A copy that tells the calls in its note, for a provider that refuses calls which it has not made."""
+        """Return a copy with the calls moved into the notice, for providers that reject injected tool calls."""
         return replace(self.with_lines([call.note for call in self.calls]), calls=[])
 
     def with_lines(self, lines: Sequence[str]) -> "Restored":
-        """A copy with these lines added to its note."""
+        """Return a copy with these lines appended to the notice, without duplicates."""
+        # Strip the header line and the hint. Both are added back below.
         earlier = [line for line in self.note.splitlines()[1:] if line != _HOW_TO_RECALL]
         whole = list(dict.fromkeys([*earlier, *lines]))
         if whole and self.can_recall:
@@ -121,7 +126,7 @@ class Restored:
         return replace(self, note=history_rules.note_of(whole))
 
     def for_each(self, unanswered: Sequence[AskedCall]) -> list[tuple[AskedCall, MissedCall | None]]:
-        """Each call of `History.unanswered` with its call of `in_place`, or with None if it needs a stand-in."""
+        """Pair each unanswered call with its match in `in_place`, or with None if it needs a placeholder result."""
         calls: list[MissedCall | None] = [None] * len(unanswered)
         for call in self.in_place:
             free = (at for at, taken in enumerate(calls) if taken is None)
@@ -129,7 +134,7 @@ class Restored:
         return list(zip(unanswered, calls, strict=True))
 
     def left_out(self, call: MissedCall) -> str:
-        """The text in place of an answer that the framework's hooks for tool output have not passed."""
+        """Return the text that replaces a result which did not pass the framework's tool output hooks."""
         lines = [call.note, "Its answer is left out."]
         if self.can_recall:
             lines.append(_HOW_TO_RECALL)
@@ -137,33 +142,34 @@ class Restored:
 
 
 def warn_of_failed_hook(call: MissedCall, error: Exception) -> None:
-    """Log that a hook for tool output has raised. The run goes on, or each later turn would end in the same way."""
+    """Log an exception from a tool output hook. Propagating it would make every later turn fail the same way."""
     message = "a hook for tool output has refused a restored answer, so the model is told the call without its answer"
     log.warning(message, tool=call.tool, call_id=call.call_id, error=type(error).__name__)
 
 
 def checked(restore: Restore) -> Restore:
-    """Return an adapter's option `restore`. Raises UsageError if it has another value."""
+    """Validate and return an adapter's `restore` option. Raises UsageError."""
     if restore not in get_args(Restore):
         raise UsageError(f'restore must be "calls", "notes" or "nothing", not {restore!r:.40}')
     return restore
 
 
 async def restored(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
-    """The additions that the history needs before the model is asked. Raises FenceAwayError and SupersededError."""
+    """Fetch what the history needs before the next model request. Raises FenceAwayError and SupersededError."""
     if reading := _reading(fence, history, restore):
         return _additions(await fence._core.do(reading, _SUBJECT), history, restore)
     return Restored(history.bookmark)
 
 
 def restored_blocking(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
-    """`restored` for a thread."""
+    """Blocking version of `restored`."""
     if reading := _reading(fence, history, restore):
         return _additions(fence._core.wait_for(reading, _SUBJECT), history, restore)
     return Restored(history.bookmark)
 
 
 def _reading(fence: Fence, history: History, restore: Restore) -> Callable[[], Any] | None:
+    """Return the async function to run on the fence's loop, or None if the log is not needed."""
     if history.conversation is None:
         return None
     if restore == "nothing":
@@ -184,7 +190,7 @@ def _reading(fence: Fence, history: History, restore: Restore) -> Callable[[], A
 
 
 def _beginning(fence: Fence, history: History) -> Callable[[], Any] | None:
-    """A rollback needs the declared turns, even if nothing is restored."""
+    """With `restore="nothing"`, still record the start of turns that have explicit ids, since rollbacks need them."""
     turn = history.turn
     turns = _turn_log(fence, history, history.bookmark)
     if turns is None or turn is None or not turn.is_declared:
@@ -203,11 +209,11 @@ def _beginning(fence: Fence, history: History) -> Callable[[], Any] | None:
 
 
 async def end_turn(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
-    """Record that the model has given its final reply, to a request with this bookmark.
+    """Record that the model gave its final reply to the request that carried `bookmark`.
 
-    `reply`: its text, if `history` does not have it yet. It shows later whether the application has stored the turn.
-    The reply is not lost if the log does not answer. A later history then gets the turn's calls again.
-    Raises SupersededError, and records nothing, if the reply is that of a superseded run.
+    Pass the text as `reply` if `history` does not contain it yet. It is used later to detect whether the application
+    stored the turn. An unavailable log is ignored so that the reply is not lost; the turn's calls are then restored
+    again later. Raises SupersededError, without recording anything, if the run was superseded.
     """
     if turns := _turn_log(fence, history, bookmark):
         with suppress(FenceAwayError):
@@ -215,7 +221,7 @@ async def end_turn(fence: Fence, history: History, bookmark: str | None, *, repl
 
 
 def end_turn_blocking(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
-    """`end_turn` for a thread."""
+    """Blocking version of `end_turn`."""
     if turns := _turn_log(fence, history, bookmark):
         with suppress(FenceAwayError):
             fence._core.wait_for(partial(turns.end, reply), _SUBJECT)
@@ -229,10 +235,10 @@ def _turn_log(fence: Fence, history: History, bookmark: str | None) -> TurnLog |
 
 
 async def rollback_to(fence: Fence, history: History) -> TakenBack:
-    """Roll back the calls that were made after the end of an earlier history. See `Fence.rollback`.
+    """Roll back the calls made after the end of an earlier history. See `Fence.rollback`.
 
-    A conversation without a fenced call is no error here. The log may have forgotten its calls, and the report says so.
-    Raises UsageError, and undoes nothing, if the log does not show where the history ends.
+    An unknown conversation is reported rather than raised: it may have made no fenced calls, or they may have expired.
+    Raises UsageError, without undoing anything, if the history's end cannot be located in the log.
     """
     conversation = _named(history)
     missed = await fence._core.do(partial(_missed_since, fence._reader(), history), _SUBJECT)
@@ -243,7 +249,7 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
 
 
 def rollback_to_blocking(fence: Fence, history: History) -> TakenBack:
-    """`rollback_to` for a thread."""
+    """Blocking version of `rollback_to`."""
     conversation = _named(history)
     missed = fence._core.wait_for(partial(_missed_since, fence._reader(), history), _SUBJECT)
     try:
@@ -270,15 +276,16 @@ async def _end_of(reader: MissedCallsReader, history: History) -> str | None:
 
 
 async def _missed_since(reader: MissedCallsReader, history: History) -> Missed:
-    """The calls after the end of a history. The run of a sub-agent lies within one turn, so its answers suffice."""
     conversation = _named(history)
+    # A sub-agent runs within a single turn, so matching its results is enough.
     if reader.site is not None and reader.site.asked:
         return await reader.for_history(conversation, history.bookmark, _HistoryAnswers(history).take, None)
     end = await _end_of(reader, history)
     if end is None:
         return Missed()
     missed = await reader.for_history(conversation, end, lambda _tool_call_id, _name: False, None)
-    kept = await opened_before(reader.calls.log, reader.agent, conversation, end)  # a later turn may repeat a key
+    # A later turn may have repeated a keyed call. The original must not be rolled back.
+    kept = await opened_before(reader.calls.log, reader.agent, conversation, end)
     return replace(missed, calls=[call for call in missed.calls if call.call_id not in kept])
 
 
@@ -294,7 +301,10 @@ def _named(history: History) -> str:
 
 
 def _last_kept(calls: Sequence[ListedCall], missed: Missed) -> str | None:
-    """The newest call from before the history's end. A transaction is never that, because it may span this end."""
+    """Return the id of the last call still in effect that precedes the history's end.
+
+    Transactions are skipped, because one may span that point.
+    """
     lost = {call.call_id for call in missed.calls}
     later = set[str]()
     kept = None
@@ -311,12 +321,12 @@ def _answers_of(history: History) -> Counter[tuple[str, str]]:
 
 
 class _HistoryAnswers:
-    """The answers of a history. Models reuse tool_call_ids, so each answer accounts for one call."""
+    """Matches logged calls to a history's results. Models reuse tool_call_ids, so each result matches only once."""
 
     def __init__(self, history: History) -> None:
         self._left = _answers_of(history)
         self._may_lack_calls = history.turn is not None and history.turn.is_declared
-        """If the provider keeps the calls, the history has answers without the names of their tools."""
+        """If the provider stores the calls server-side, the history's results have no tool names."""
 
     def take(self, tool_call_id: str, name: str) -> bool:
         if self._may_lack_calls and self._left[tool_call_id, ""] > 0:
@@ -326,7 +336,8 @@ class _HistoryAnswers:
 
 
 def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
-    has_news = bool(missed.calls or missed.news)  # otherwise no older message is read
+    # Avoid scanning the whole history when there is nothing to report.
+    has_news = bool(missed.calls or missed.news)
     said = "\n".join(history.said) if has_news else ""
     used_ids = set(history.tool_call_ids) if has_news else set()
     unanswered = list(history.unanswered)
@@ -334,7 +345,10 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
     sentences: list[tuple[str | None, str]] = []
 
     def add(call: MissedCall, new_id: str | None, known_as: str | None = None) -> None:
-        """An earlier call gets a note in any case, because a trim may drop all before the user's message."""
+        """Restore the call as a tool call if possible, otherwise as a notice.
+
+        Calls from earlier turns always get a notice too, since trimming may drop everything before the user's message.
+        """
         if call.is_earlier:
             call = replace(call, note=history_rules.as_earlier(call.note))
             new_id = new_id and history_rules.earlier_id(new_id)
@@ -367,7 +381,8 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
             sentences.append((tool_call_id, news.note))
         elif not is_restored and not _has_success(history, news.answered):
             add(news.answered, answer_id, tool_call_id)
-    # A call that is restored now may stand before the note, and would shift the positions among its tool's calls.
+    # Notices cite positions ("your last call of book"). Omit them for tools whose newly inserted calls would shift
+    # them.
     shifted = {call.name for call in found.calls if call.is_earlier}
     calls = [(call_id, tool) for call_id, tool in history.list_calls() if tool not in shifted] if sentences else []
     lines = [history_rules.about(tool_call_id, sentence, calls) for tool_call_id, sentence in sentences]
@@ -375,7 +390,10 @@ def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
 
 
 def _with_earlier_tries(found: Restored, calls: Sequence[MissedCall], history: History, restore: Restore) -> Restored:
-    """A store that appends each message has the calls of a turn before its resent message. They must also follow it."""
+    """Repeat the calls of a turn's earlier attempts after the resent user message.
+
+    In an append-only store they appear before that message, where they would not look like a response to it.
+    """
     placed = {call.call_id for call in found.calls}
     copies = []
     lines = []
@@ -417,7 +435,7 @@ def _is_same(asked: AskedCall, call: MissedCall) -> bool:
 
 
 def _unused_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:
-    """None if the call was restored before. Then news about it needs a note."""
+    """Return an unused tool_call_id, or None if the call was already restored and can only get a notice."""
     if any(new_id in used_ids for new_id in history_rules.new_ids(call.call_id)):
         return None
     if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:
@@ -433,7 +451,6 @@ def _id_in_history(news: News, history: History) -> str | None:
 
 
 def _is_for(news: News, said: str, *, has_call: bool) -> bool:
-    """Whether a history needs the news."""
     if news.audience is Audience.EVERY or news.mark in said:
         return True
     return news.audience is Audience.HAS_CALL and has_call

@@ -1,4 +1,4 @@
-"""A ready-made tool, with which a model rolls back a call of its own conversation."""
+"""A built-in tool that lets the model roll back a call from its own conversation."""
 
 import json
 from collections.abc import Callable, Sequence
@@ -20,10 +20,9 @@ Args:
 
 
 def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], Any]:
-    """Return the function `take_back(number)`. Give it to an agent like any other tool, and not to `Fence.open`.
+    """Return the tool `take_back(number)`. Pass it to the agent like any other tool, but not to `Fence.open`.
 
-    It only knows the calls of the conversation in which it is called. `blocking`: a plain function, for an agent that
-    runs without an event loop.
+    It sees only the current conversation. `blocking=True` returns a sync function, for agents without an event loop.
 
     Example:
 
@@ -67,6 +66,7 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
 
 
 def _listed(calls: Sequence[ListedCall], asked: int) -> str:
+    # List only calls still in effect (`stands`), but count all of them so that an undo does not shift the numbers.
     lines = [
         f"{number}: {call.tool} {json.dumps(call.arguments, ensure_ascii=False):.{_MOST_CHARACTERS}}"
         for number, call in enumerate(calls, 1)

@@ -1,4 +1,8 @@
-"""Holds what `@fenced` declares about a function: its options, and the `Undo` that its undo and its lookup get."""
+"""`FencedTool`, which holds the options passed to `@fenced`, and `Undo`, the argument of `undo` and `lookup`.
+
+See `fenced` for the meaning of each option. `Effect` is the runtime's serialized record of a call to undo. Raising
+`PersonNeeded` escalates the call to an operator.
+"""
 
 import inspect
 from collections.abc import Callable, Mapping
@@ -36,14 +40,13 @@ OfArguments = Callable[[dict[str, Any]], Any]
 
 @dataclass(frozen=True)
 class Undo(HasUuid):
-    """The call to undo. When the undo returns, the effect of the call must be absent.
+    """Describes the call to undo. The call's effect must no longer exist when the undo function returns.
 
-    - `args`: the values that the tool got, with defaults, and without the `unlogged` ones. If the tool has changed so
-      that a value is not known any more, reading it ends the undo, and the call is escalated.
-    - `result`: the tool's answer as JSON values, or None if it never came or could not be stored.
-    - `uuid`, `key`: the `this_call().uuid` and `this_call().idempotency_key` of the call.
-    - `before`: the value of the tool's `before`.
-    - `labels`: the value of the tool's `labels`.
+    - `args`: the tool's arguments, including defaults and excluding `unlogged` ones. If a change to the tool has made a
+      value unrecoverable, reading it aborts the undo and escalates the call.
+    - `result`: the tool's result as JSON values, or None if it never arrived or could not be stored.
+    - `uuid`, `key`: the call's `this_call().uuid` and `this_call().idempotency_key`.
+    - `before`, `labels`: the values returned by the tool's `before` and `labels` callbacks.
     """
 
     args: dict[str, Any]
@@ -58,39 +61,39 @@ class Undo(HasUuid):
 
     @classmethod
     def of(cls, run: CompensationRun, tool: "FencedTool") -> "Undo":
-        """Read the call from its compensation."""
+        """Build an `Undo` from a compensation run."""
         effect = Effect(run.call_id, run.arguments or b"", run.call_idempotency_key, run.evidence, None, {}, True, run)
         return tool.undo_of(effect)
 
 
 class FenceInterface(Protocol):
-    """The part of a fence that the function of a tool calls."""
+    """The subset of `Fence` that fenced calls depend on."""
 
     def has(self, tool: "FencedTool") -> bool:
         """Whether the fence was opened with this tool, or with an earlier definition of it."""
 
     def in_log(self, tool: str) -> str:
-        """The name of a tool in the log."""
+        """Return the tool's name as stored in the log, including the agent prefix."""
 
     def lacks_tool(self, name_in_log: str) -> bool:
-        """Whether a name in the log is of the fence's agent, and of none of its tools."""
+        """Return whether a logged tool name belongs to this agent but matches none of its tools."""
 
     async def call_function(self, tool: "FencedTool", args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call a coroutine function behind the fence."""
+        """Run an async tool as a fenced call. `named` holds the keyword arguments."""
 
     def call_plain_function(self, tool: "FencedTool", args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call a plain function behind the fence."""
+        """Run a sync tool as a fenced call."""
 
 
 OPEN_FENCES: list[FenceInterface] = []
 
 STAND_INS: list[FenceInterface] = []
-"""What a test has put in front of the open fences: see `epochfence.testing.unfenced`."""
+"""Test doubles that take precedence over the open fences. See `epochfence.testing.unfenced`."""
 
 
 @dataclass(eq=False)
 class FencedTool:
-    """A function under `fenced`, with the options of the decorator."""
+    """A function decorated with `fenced`, together with the decorator's options."""
 
     function: Callable[..., Any]
     undo: Callable[[Undo], Any] | None
@@ -110,19 +113,19 @@ class FencedTool:
     unlogged: frozenset[str] = frozenset()
     given_name: str | None = None
     warned: set[str] = field(default_factory=set, repr=False)
-    """The warnings that are logged once for a tool."""
+    """Messages already logged by `warn_once`."""
     was: tuple[str, ...] = ()
-    """The earlier names of the tool, whose calls it takes over."""
+    """Former names, whose logged calls this tool inherits."""
     in_doubt: InDoubt = "undo"
     max_attempts: int | None = None
     has_settle: bool = False
-    """Whether the author has set `settle`."""
+    """Whether `settle` was passed explicitly."""
     returns_awaitable: bool = False
-    """Whether a wrapper around `async def` has been seen to pass its coroutine on."""
+    """Set once a sync wrapper of an `async def` has been observed to return the coroutine."""
 
     @property
     def name(self) -> str:
-        """The tool's name in the log, without the name of the agent that stands before it."""
+        """The tool's name in the log, without the agent prefix."""
         return self.given_name or self.function.__name__
 
     def require_undo(self) -> None:
@@ -141,23 +144,23 @@ class FencedTool:
 
     @cached_property
     def wraps_coroutine_function(self) -> bool:
-        """Whether the function is an ordinary decorator's wrapper around `async def`."""
+        """Whether the function is a sync wrapper of an `async def`."""
         is_plain = not inspect.iscoroutinefunction(self.function)
         return is_plain and inspect.iscoroutinefunction(inspect.unwrap(self.function))
 
     @cached_property
     def declared_errors(self) -> NoEffectDeclaration:
-        """Judges an error by `no_effect`."""
+        """The matcher for the exceptions declared in `no_effect`."""
         return NoEffectDeclaration(self.name, self.no_effect)
 
     @cached_property
     def has_unlogged(self) -> bool:
-        """Whether each call may have a value that must stay out of the log, also if its caller gives none."""
+        """Whether the tool has `unlogged` parameters, or secrets among its defaults."""
         return bool(self.unlogged or list(secrets_in(self.defaults)))
 
     @cached_property
     def parameters(self) -> ToolParameters:
-        """The parameters as the log needs them."""
+        """Parameter metadata for serializing arguments."""
         return ToolParameters(self.function, self.unlogged)
 
     @property
@@ -167,51 +170,52 @@ class FencedTool:
 
     @property
     def forms(self) -> dict[str, Form]:
-        """The form of each parameter, and of the answer under the name `return`."""
+        """The codec for each parameter, and for the result under the key `return`."""
         return self.parameters.forms
 
     @cached_property
     def form_of_before(self) -> Form:
-        """The form of the value of `before`."""
+        """The codec for the value returned by `before`."""
         return Form(self.before or self.function, "return" if self.before else "")
 
     @property
     def contexts(self) -> frozenset[str]:
-        """The parameters that are declared as a framework's own."""
+        """The names of the parameters that receive a framework's context objects."""
         return self.parameters.contexts
 
     @property
     def defaults(self) -> dict[str, Any]:
-        """The defaults of its parameters."""
+        """Default values by parameter name."""
         return self.parameters.defaults
 
     def by_name(self, logged: Mapping[str, Any]) -> dict[str, Any]:
-        """The JSON forms that the caller of a stored call gave, with each keyword under its own name."""
+        """Return a logged call's arguments with `**kwargs` flattened and the "@" metadata keys removed."""
         return self.parameters.flat({name: form for name, form in logged.items() if not name.startswith("@")})
 
     def arguments(self, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
-        """The arguments by name. Raises TypeError if they do not fit the function."""
+        """Bind arguments to parameter names, dropping `self`. Raises TypeError on a signature mismatch."""
         given = dict(self.signature.bind(*args, **named).arguments)
         given.pop("self", None)
         return given
 
     def with_defaults(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """The arguments of a call, with the defaults of the missing ones."""
+        """Return the arguments with defaults filled in."""
         return self.defaults | arguments
 
     def is_defined_again_by(self, other: "FencedTool") -> bool:
-        """Whether a script has run again and made `other`. Two closures of one function are two tools."""
+        """Return whether `other` redefines this tool, e.g. after a script reran. Closures are always distinct."""
         ours = inspect.unwrap(self.function)
         theirs = inspect.unwrap(other.function)
         if self.name != other.name or "<locals>" in ours.__qualname__ or ours.__qualname__ != theirs.__qualname__:
             return False
         if getattr(ours, "__globals__", ours) is getattr(theirs, "__globals__", theirs):
-            return True  # each cell of a notebook has a file name of its own
+            # Notebook cells share their globals but have different file names.
+            return True
         files = {getattr(getattr(one, "__code__", None), "co_filename", id(one)) for one in (ours, theirs)}
         return len(files) == 1
 
     def undo_of(self, effect: Effect) -> Undo:
-        """The call that `undo` and `lookup` get. Raises PersonNeeded if today's code does not fit it."""
+        """Build the argument for `undo` and `lookup`. Raises PersonNeeded if the current code cannot read the call."""
         args = undo_arguments(self.parameters, StoredArguments.of(effect.arguments))
         assumed = [name for name, misfit in args.misfits.items() if misfit.reach is MisfitConsequence.ASSUMED]
         if assumed:
@@ -225,18 +229,18 @@ class FencedTool:
         return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
 
     def require_answer(self, found: object) -> None:
-        """Raise UsageError for a value of `lookup` that may mean "not found". It would finish the call."""
+        """Reject a `lookup` result that may mean "not found", since accepting it would mark the call successful."""
         if may_mean_absent(found):
             self.reject_finding(f"an empty or unread {type(found).__name__}")
 
     def reject_finding(self, what: str) -> NoReturn:
-        """Report the author's mistake in the program's log, and raise UsageError. The effect stays unknown."""
+        """Warn and raise UsageError for an invalid `lookup` result, described by `what`. The effect stays unknown."""
         advice = "return the tool's answer, or None if the backend has no effect of the call"
         self.warn_once(f"a lookup has returned {what}, so the effect is unknown", what_to_do=advice)
         raise UsageError(f"the lookup of {self.name} has returned {what}: {advice}")
 
     def old_state(self, body: bytes | None) -> Any:
-        """The stored value of `before`. Raises PersonNeeded if today's code would change it."""
+        """Deserialize the stored `before` value. Raises PersonNeeded if the current types would alter it."""
         stored = read(body)
         if not stored:
             return None
@@ -247,7 +251,7 @@ class FencedTool:
 
 
 def tool_of(given: object) -> FencedTool | None:
-    """The fenced tool of a function, or of a framework's tool object for it. None if the function is not fenced."""
+    """Return the `FencedTool` of a function or framework tool object, or None if it is not fenced."""
     for one in (given, *(getattr(given, name, None) for name in _INNER_FUNCTIONS)):
         tool = getattr(one, "__fenced__", None)
         if isinstance(tool, FencedTool):

@@ -1,4 +1,8 @@
-"""Makes the core's `Tool` of a fenced function. The core has bytes, and an undo or a lookup gets Python values."""
+"""Convert a `FencedTool` to the call runtime's `Tool`.
+
+The runtime describes a call as an `Effect`, which holds bytes. The wrappers here deserialize it for the user's `undo`
+(which reverses the call) and `lookup` (which searches the backend for its result), and validate what they return.
+"""
 
 import inspect
 from collections.abc import Callable
@@ -21,11 +25,12 @@ from epochfence.errors import UsageError
 
 
 def tool_in_core(tool: FencedTool, agent: str) -> Tool:
-    """The core's tool. `agent` begins its name in the log."""
+    """Build the runtime's `Tool`, named with the agent's prefix."""
 
     async def undo(effect: Effect) -> None:
         assert tool.undo is not None
-        call_sites.IS_IN_UNDO.set(True)  # each try has a task of its own
+        # No reset is needed, because each attempt runs in its own task.
+        call_sites.IS_IN_UNDO.set(True)
         answer = await _called(tool.undo, tool, effect)
         if inspect.isgenerator(answer) or inspect.isasyncgen(answer):
             raise UsageError("the undo has returned a generator, so nothing has run")
@@ -64,20 +69,21 @@ def tool_in_core(tool: FencedTool, agent: str) -> Tool:
 
 
 def with_earlier_names(tool: FencedTool, agent: str) -> list[Tool]:
-    """The core's tool, and a copy for each earlier name. The copies undo the calls that have those names in the log."""
+    """Return the runtime's `Tool`, followed by a copy per former name to undo the calls logged under that name."""
     today = tool_in_core(tool, agent)
     return [today, *(replace(today, name=agent + name, target_scope=today.name) for name in tool.was)]
 
 
 async def _called(function: Callable[[Undo], Any], tool: FencedTool, effect: Effect) -> Any:
-    """Call an undo or a lookup. If it has read a value that the fence cannot give, its own end does not count."""
+    """Run an undo or lookup. If it read an unrecoverable argument, escalate even if it caught that error."""
     undo = tool.undo_of(effect)
     assert isinstance(undo.args, UndoArguments)
     try:
         answer = await call_function(function, undo)
     except Exception as error:
         if tool.has_unlogged or UNLOGGED in StoredArguments.of(effect.arguments).digests:
-            withhold_message(error)  # the backend knows the value, and may repeat it
+            # The backend's error message may echo an unlogged value.
+            withhold_message(error)
         if undo.args.refusal is None:
             raise
     if undo.args.refusal is not None:

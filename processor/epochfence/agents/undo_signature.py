@@ -1,8 +1,8 @@
-"""Finds an undo or a lookup that expects a value such as a seat number, although it gets an `Undo`.
+"""Detect an `undo` or `lookup` callback that expects a tool argument instead of an `Undo`.
 
-Such a function finds nothing and returns, so its call would count as undone or absent. It is refused if its annotation
-rules out an `Undo`. But Python does not enforce annotations, so one that may work regardless only gets a warning. So
-does one whose parameter merely has the name of one of the tool's.
+With `undo=cancel` and `def cancel(seat: int)`, the callback would find no such seat and return normally, so the booking
+would wrongly count as undone. A callback is rejected if its annotation rules out `Undo`. It only gets a warning if its
+bytecode suggests that it works anyway, or if its parameter merely shares a name with one of the tool's.
 """
 
 import dis
@@ -27,7 +27,7 @@ _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] | None) -> None:
-    """Apply the rule of this module to the function in `undo` or `lookup`. Raises UsageError."""
+    """Raise UsageError, or warn, if the callback for `option` ("undo" or "lookup") seems not to take an `Undo`."""
     if callback is None or callback is NOT_SAID:
         return
     try:
@@ -43,7 +43,7 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
     is_ruled_out = _rules_out_undo(annotation)
     has_suspect_name = name in tool_parameters and Undo not in (annotation, *typing.get_args(annotation))
 
-    # A function that reads `order.uuid` works, unless both signs say that it means the tool's own order.
+    # Reading `order.uuid` suggests that `order` is an Undo, unless both its name and its annotation say otherwise.
     signs = (is_ruled_out, has_suspect_name)
     means_tools_value = all(signs) and name in function.__code__.co_varnames
     if not any(signs) or (_reads_undo(function) and not means_tools_value):
@@ -68,7 +68,7 @@ def _format_fix(option: str, callback: object, name: str, tool_parameters: list[
 
 
 def _find_function(callback: Any) -> FunctionType | None:
-    """The Python function behind a partial, a fenced tool, a method or a callable object."""
+    """Unwrap a partial, fenced tool, method or callable object to its Python function, if it has one."""
     while isinstance(callback, partial):
         callback = callback.func
     if not inspect.isroutine(callback):
@@ -104,7 +104,10 @@ def _rules_out_undo(annotation: Any) -> bool:
 
 
 def _may_work(callback: object, function: FunctionType, name: str) -> bool:
-    """Whether a decorator may convert the Undo, the function ignores it, or it or a helper reads the Undo's fields."""
+    """Return whether the callback may work despite its annotation.
+
+    It may if a decorator could convert the argument, the parameter is unused, or it or a helper reads `Undo` fields.
+    """
     if hasattr(function, "__wrapped__") or not _depends_on(function, name):
         return True
     names = function.__code__.co_names
@@ -130,7 +133,7 @@ def _reads_undo(function: FunctionType) -> bool:
 
 
 def _list_reads(code: CodeType) -> Iterator[tuple[str, str]]:
-    """Each read of a variable, with the name that follows it in `call.args` or `getattr(call, "args")`."""
+    """Yield (variable, attribute or "") per variable load, recognizing `call.args` and `getattr(call, "args")`."""
     for instruction, following in pairwise(dis.get_instructions(code)):
         if "LOAD_FAST" in instruction.opname or instruction.opname == "LOAD_DEREF":
             # Since Python 3.13, one instruction may load two variables.

@@ -1,5 +1,5 @@
-"""What earlier releases wrote or were called. This code applies only to old programs and old data.
+"""Backward compatibility with the names, APIs and stored data of earlier releases.
 
-A folder here is on the layer of the package with its name: `compat/calls/` may import what `calls/` may, and only
-`calls/` uses it. The fold's rule versions, and the aliases in compiled modules, stay in their own files.
+Each subpackage shares the import layer of its namesake: `compat/calls/` may import whatever `calls/` may, and only
+`calls/` uses it. Older versions of the protocol's rules, and aliases in compiled modules, live outside this package.
 """

@@ -1,4 +1,4 @@
-"""Keeps the names of a released module that has become a package."""
+"""Keep imports working for a released module that has since become a package."""
 
 from collections.abc import Callable
 from importlib import import_module
@@ -6,7 +6,7 @@ from importlib.util import find_spec
 
 
 def names_of(package: str, module: str) -> Callable[[str], object]:
-    """A `__getattr__` for a package whose earlier names are now in its submodule `module`."""
+    """Return a `__getattr__` for `package` that forwards attribute lookups to its submodule `module`."""
 
     def find(name: str) -> object:
         if name.startswith("__") or find_spec(f"{package}.{name}") is not None:

@@ -1,8 +1,8 @@
-"""Keeps the earlier names of modules working, so that programs for earlier releases can import them.
+"""Import hooks that keep the module paths and names of earlier releases working.
 
-The names on the left are the released ones. Importing one gives a module that looks up its names in the new one.
-A module that has stayed gets its earlier names as second names, so that its source shows only the names of today.
-Each use of an earlier name gives a DeprecationWarning. The names are never removed.
+Importing a moved module, such as `epochfence.clock`, returns a proxy for its new location, `epochfence.system.clock`. A
+module with renamed attributes gets a `__getattr__` for the old names, so its source needs no aliases. Both emit a
+DeprecationWarning, but the old names are never removed.
 """
 
 import sys
@@ -249,7 +249,7 @@ MOVED = {
     "operations.processors_group": "operations.consumer_group_lag",
     "operations.receivers": "operations.watch_webhooks",
 }
-"""Earlier module -> module with its names now, both without `epochfence.`"""
+"""Old module path -> current path, both without the `epochfence.` prefix."""
 
 ELSEWHERE = {
     "stories.remarks.without_credentials": "text.secret_masking",
@@ -270,7 +270,7 @@ ELSEWHERE = {
     "engine.process.rights.refuse_unfit_topics": "engine.process.preflight",
     "mcp_proxy.readings.with_another_name": "mcp_proxy.fence.server_wording",
 }
-"""Names that moved to another module than the rest of their module."""
+"""Old qualified name -> current module, for attributes that did not move with the rest of their module."""
 
 RENAMED = {
     "agents.mcp_proxy.config.FencedTool": "ToolConfig",
@@ -299,7 +299,7 @@ RENAMED = {
     "agents.mcp_proxy.keeper.Keeper": "Daemon",
     "mcp_proxy.tasks.Task": "ServerTask",
 }
-"""Names that have changed, in a module that has moved."""
+"""Old qualified name -> current name, for renamed attributes of moved modules."""
 
 RENAMED_IN_PLACE = {
     "agents.langchain": {"Answer": "ToolOutput"},
@@ -371,16 +371,16 @@ RENAMED_IN_PLACE = {
     "simulation.traces": {"Trace": "NamedTrace"},
     "simulation.world": {"Asked": "PendingCompensation", "Move": "ParticipantStep", "Settings": "ExplorationSettings"},
 }
-"""Module of today -> its earlier names, each with its name of today.
+"""Current module -> {old attribute name: current name}.
 
-A compiled module has such second names in its own source, because other compiled modules load it without a finder.
+Compiled modules define their aliases in their own source, because other compiled modules load them without a finder.
 """
 
 _PACKAGE = "epochfence."
 
 
 class _Moved(ModuleType):
-    """A module without names of its own. Reading and patching a name reach the module of today."""
+    """A proxy that forwards attribute reads and monkeypatches to the module's new location."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -405,7 +405,8 @@ class _Moved(ModuleType):
     def __delattr__(self, name: str) -> None:
         if name in vars(self) or (home := self._home_of(name)) is None:
             super().__delattr__(name)
-        elif name in self.__unpatched__:  # mock and pytest end a patch in this way if the name was not the module's own
+        # mock and pytest undo a patch with `del` if the attribute was not in the module's `__dict__`.
+        elif name in self.__unpatched__:
             setattr(home, self._today(name), self.__unpatched__.pop(name))
         else:
             delattr(home, name)
@@ -420,14 +421,14 @@ class _Moved(ModuleType):
         return RENAMED.get(f"{self.__name__.removeprefix(_PACKAGE)}.{name}", name)
 
     def _home_of(self, name: str) -> ModuleType | None:
-        """None for a package that only contained other modules."""
+        """Import the module that now defines `name`. Return None for an old package that held only submodules."""
         earlier = self.__name__.removeprefix(_PACKAGE)
         today = ELSEWHERE.get(f"{earlier}.{name}", MOVED.get(earlier))
         return None if today is None else import_module(_PACKAGE + today)
 
 
 class _Finder:
-    """Finds and loads earlier modules. It comes last, so that existing modules are found first."""
+    """Finder and loader for old module paths. It is last on `sys.meta_path`, so real modules take precedence."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -441,23 +442,23 @@ class _Finder:
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = _Moved(spec.name)
         if spec.submodule_search_locations is not None:
-            module.__path__ = []  # with the path of today's package, its modules would be loaded a second time
+            # Using the new package's path would load its submodules a second time.
+            module.__path__ = []
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """The module has nothing to execute."""
         today = MOVED.get(module.__name__.removeprefix(_PACKAGE))
         if today is not None:
             warnings.warn(f"{module.__name__} has moved to {_PACKAGE}{today}", DeprecationWarning, stacklevel=2)
 
     def get_code(self, fullname: str) -> CodeType:
-        """The code that `python -m` runs for an earlier name: it runs the module of today."""
+        """Support `python -m <old path>` by running the current module."""
         today = _PACKAGE + MOVED[fullname.removeprefix(_PACKAGE)]
         return compile(f"import runpy; runpy.run_module({today!r}, None, '__main__', True)", fullname, "exec")
 
 
 class _RenamesFinder:
-    """Lets Python load a module of `RENAMED_IN_PLACE` as usual, and gives the module its earlier names too."""
+    """Finds the modules in `RENAMED_IN_PLACE` as usual, but wraps their loader in `_RenamesLoader`."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -471,7 +472,7 @@ class _RenamesFinder:
 
 
 class _RenamesLoader:
-    """Stands in front of a module's own loader, and adds the earlier names when the module has been executed."""
+    """Delegates to the real loader, then installs a module `__getattr__` for the old names."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
@@ -487,7 +488,6 @@ class _RenamesLoader:
 
 
 def _renamed_value(module: ModuleType, name: str) -> object:
-    """The `__getattr__` of a module of `RENAMED_IN_PLACE`."""
     renamed = RENAMED_IN_PLACE[module.__name__.removeprefix(_PACKAGE)]
     if name == "__all__":  # for `import *`
         return [*(each for each in vars(module) if not each.startswith("_")), *renamed]
@@ -498,6 +498,6 @@ def _renamed_value(module: ModuleType, name: str) -> object:
 
 
 def keep_earlier_names() -> None:
-    """Let Python find earlier modules and names. The package calls this at its import."""
+    """Register both finders. Called when `epochfence` is imported."""
     sys.meta_path.insert(0, _RenamesFinder())
     sys.meta_path.append(_Finder())
