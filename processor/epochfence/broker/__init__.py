@@ -1,7 +1,9 @@
-"""Starts and stops a single-node Apache Kafka on this machine, from jars that Maven downloads.
+"""Runs a single-node Apache Kafka for development and tests.
 
-It is a real broker, because librdkafka's mock broker shows aborted records to a read_committed reader. A test with the
-mock could not prove exactly-once. It has one node and no replicas, for a laptop and for tests.
+`LocalBroker` runs it as a Java process from jars that Maven downloads, and `DockerBroker` as a container. `with
+provide_cluster(settings, print) as cluster:` uses whichever is available.
+librdkafka's mock broker is no substitute: it shows aborted records to read_committed consumers, so it cannot test
+exactly-once processing.
 """
 
 # ruff: noqa: E402

@@ -1,4 +1,4 @@
-"""Gives a program that needs Kafka a cluster: the one in the settings, otherwise a local broker or a container."""
+"""Finds or starts a Kafka cluster for a program that needs one temporarily, such as the demo."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,7 +15,7 @@ Progress = Callable[[str], None]
 
 @dataclass(frozen=True)
 class ProvidedCluster:
-    """A cluster that answers: its address, and where it comes from, in words."""
+    """A cluster's address, and in `how` a human-readable description of where it came from."""
 
     bootstrap_servers: str
     how: str
@@ -23,10 +23,10 @@ class ProvidedCluster:
 
 @contextmanager
 def provide_cluster(settings: Settings, progress: Progress) -> Iterator[ProvidedCluster]:
-    """The cluster in the settings, otherwise the local broker, otherwise a container.
+    """Yield the configured cluster, falling back to the local broker and then to a Docker container.
 
-    A broker that this function has started is stopped at the end. If all three fail, the UsageError has the reason and
-    the remedy for each.
+    A broker started here is stopped on exit. If none is available, raise a UsageError that explains how to enable each
+    of the three.
     """
     named = settings.bootstrap_servers
     if named:

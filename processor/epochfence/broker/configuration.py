@@ -1,9 +1,9 @@
-"""The options of a single-node broker, for the local process and for the container."""
+"""Configuration of the single-node Kafka broker: server.properties for a process, variables for a container."""
 
 from collections.abc import Mapping
 from pathlib import Path
 
-# The defaults are for a cluster of three nodes. On one node they do not work, or start slowly.
+# Kafka's defaults assume three nodes. On a single node they fail or slow down startup.
 SINGLE_NODE: Mapping[str, str] = {
     "node.id": "1",
     "process.roles": "broker,controller",
@@ -34,12 +34,11 @@ SINGLE_NODE: Mapping[str, str] = {
 HEAP_OPTIONS = ("-Xms128m", "-Xmx512m")
 
 BROKER_NAME = "epochfence-broker"
-"""The common name in the secure broker's certificate. Its owner has all permissions."""
+"""The common name in the secure broker's certificate. This principal is a super user."""
 SUPERUSER = "superuser"
-"""The user of the secure broker with all permissions."""
 SCRAM = "SCRAM-SHA-512"
 
-# Users connect to the listener CLIENTS with a password. The broker and its controller use the certificate.
+# Clients authenticate with SCRAM on the CLIENTS listener. The broker and its controller use mutual TLS.
 _SECURE: Mapping[str, str] = {
     "inter.broker.listener.name": "INTERNAL",
     "listener.security.protocol.map": "CLIENTS:SASL_SSL,INTERNAL:SSL,CONTROLLER:SSL",
@@ -50,20 +49,19 @@ _SECURE: Mapping[str, str] = {
     "listener.name.clients.scram-sha-512.sasl.jaas.config": (
         "org.apache.kafka.common.security.scram.ScramLoginModule required;"
     ),
-    # A request without a right is refused. This is Kafka's default, but the tests depend on it.
+    # Deny requests that no ACL allows. This is Kafka's default, made explicit because tests depend on it.
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "allow.everyone.if.no.acl.found": "false",
     "super.users": f"User:CN={BROKER_NAME};User:{SUPERUSER}",
 }
 
 CONTAINER_CONTROLLER_PORT = 29093
-"""The controller's port inside the container."""
 
 
 def server_properties(port: int, controller_port: int, data_directory: Path) -> str:
-    """The server.properties of the local broker, which only listens on the loopback address.
+    """Return server.properties for a plaintext broker that listens only on loopback.
 
-    `data_directory` must not contain a comma, because Kafka would take it for two.
+    `data_directory` must not contain a comma, because `log.dirs` is a comma-separated list.
     """
     properties = {
         **SINGLE_NODE,
@@ -78,9 +76,9 @@ def server_properties(port: int, controller_port: int, data_directory: Path) -> 
 def secure_server_properties(
     port: int, controller_port: int, internal_port: int, data_directory: Path, key: Mapping[str, str]
 ) -> str:
-    """The server.properties of the local broker with TLS and logins.
+    """Return server.properties for a broker with TLS, SCRAM and ACLs.
 
-    `key` has the file and the password of its key, and the certificates that it trusts.
+    `tls_properties` holds the keystore and truststore settings.
     """
     properties = {
         **SINGLE_NODE,
@@ -97,8 +95,7 @@ def secure_server_properties(
 
 
 def as_properties(values: Mapping[str, str]) -> str:
-    """A properties file for Java. It is Latin-1 with backslash escapes, so all characters outside plain ASCII are
-    escaped."""
+    """Format a Java properties file. Java reads it as Latin-1, so anything but printable ASCII is escaped."""
     return "".join(f"{key}={''.join(map(_escaped, value))}\n" for key, value in values.items())
 
 
@@ -110,10 +107,9 @@ def _escaped(character: str) -> str:
 
 
 def container_environment(port: int) -> dict[str, str]:
-    """The variables that give a container of `apache/kafka` the same options.
+    """Return the environment variables that configure an `apache/kafka` container.
 
-    The broker listens on `port` in the container and tells its clients 127.0.0.1:`port`. So publish the port under the
-    same number.
+    The broker listens on `port` and advertises 127.0.0.1:`port`, so it must be published on the same host port.
     """
     properties = {
         **SINGLE_NODE,

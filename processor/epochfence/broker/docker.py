@@ -1,4 +1,4 @@
-"""Runs the broker as a container of the official image, for machines with Docker and without Java."""
+"""Runs a single-node Kafka broker in a Docker container, as a fallback for machines without Java."""
 
 import os
 import shutil
@@ -20,12 +20,12 @@ _LOOK_EVERY_S = 1.0
 
 
 def pinned_image() -> str:
-    """The image of the broker: `$EPOCHFENCE_KAFKA_IMAGE`, otherwise the official one in the version of the POM."""
+    """Return `$EPOCHFENCE_KAFKA_IMAGE`, or else the official image for the Kafka version in the bundled pom.xml."""
     return os.environ.get(IMAGE_VARIABLE) or OFFICIAL_IMAGE
 
 
 class DockerBroker:
-    """A container of `image` that only 127.0.0.1 can reach. When it stops, it is removed with its data."""
+    """A Kafka container published only on 127.0.0.1. Stopping it deletes the container and its data."""
 
     def __init__(self, image: str | None = None) -> None:
         self.image = image or pinned_image()
@@ -33,7 +33,7 @@ class DockerBroker:
         self._looked_at = 0.0
 
     def missing(self) -> str | None:
-        """The reason why this machine cannot run a container, and the remedy; or None."""
+        """Return why Docker cannot be used and how to fix that, or None if it is available."""
         if shutil.which("docker") is None:
             return f"there is no docker command: {GET_DOCKER}"
         try:
@@ -45,9 +45,10 @@ class DockerBroker:
         return None
 
     def start(self, timeout_s: float = START_TIMEOUT_S) -> str:
-        """Run the container and return its bootstrap servers when it is ready. `timeout_s` does not include a download.
+        """Start the container, wait until the broker is ready, and return its bootstrap servers.
 
-        Raises UsageError if the image is not available, ClusterError if the broker does not start.
+        `timeout_s` excludes pulling the image. Raises UsageError if the image is unavailable, and ClusterError if the
+        broker fails to start.
         """
         port = free_port()
         variables = [f"--env={name}={value}" for name, value in container_environment(port).items()]

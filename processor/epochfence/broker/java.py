@@ -1,4 +1,7 @@
-"""Finds Java, Maven and the jars. An error names the missing part and the command that installs it."""
+"""Locates Java and Maven, and downloads the Kafka jars for the local broker.
+
+A finished download is marked by a file that holds the POM's hash, so Maven runs again only if the POM changes.
+"""
 
 import hashlib
 import os
@@ -23,12 +26,12 @@ _VERSION_TIMEOUT_S = 30
 
 
 def pom() -> bytes:
-    """The POM with fixed versions, which is part of the wheel."""
+    """Return the bundled pom.xml, which pins the jar versions."""
     return (files("epochfence.broker") / "pom.xml").read_bytes()
 
 
 def find_java() -> str:
-    """The path of a Java that is new enough. Raises UsageError if there is none."""
+    """Return the path of `java`, preferring JAVA_HOME. Raise UsageError if it is missing or too old."""
     home = os.environ.get("JAVA_HOME")
     java = None
     if home:
@@ -56,13 +59,13 @@ def _java_version(java: str) -> int:
 
 
 def jars_are_resolved(jars: Path, of_pom: bytes | None = None) -> bool:
-    """Whether `jars` has all jars of the POM, so that Maven is not needed."""
+    """Return whether all jars of the POM have already been downloaded."""
     marker = _marker(jars)
     return marker.is_file() and marker.read_text() == _fingerprint(of_pom)
 
 
 def find_maven() -> str:
-    """The path of mvn. Raises UsageError if there is none."""
+    """Return the path of `mvn`, or raise UsageError."""
     maven = shutil.which("mvn")
     if maven is None:
         raise UsageError(f"Maven (mvn) resolves the local broker's jars, and there is none: {GET_MAVEN}")
@@ -70,7 +73,7 @@ def find_maven() -> str:
 
 
 def resolve_jars(jars: Path, of_pom: bytes | None = None) -> None:
-    """Let Maven download the jars of the POM into `jars`. Older files there are removed."""
+    """Replace the contents of `jar_directory` with the jars of `custom_pom`, or by default of the bundled POM."""
     maven = find_maven()
     shutil.rmtree(jars, ignore_errors=True)
     jars.mkdir(parents=True)

@@ -1,4 +1,9 @@
-"""Runs the local broker. One directory has all its files: jars, data, logs, lock and state."""
+"""Runs a single-node Kafka broker as a background Java process, for `epochfence broker`, the demo and tests.
+
+One directory holds its jars, data, logs, lock file and state file. The state file records the ports, the pid, and a
+unique token from the broker's command line that guards against pid reuse. Only a secure broker (TLS, SCRAM and ACLs)
+has an `internal_port` and a `clients` directory with credentials.
+"""
 
 import base64
 import errno
@@ -28,7 +33,7 @@ from epochfence.system.files import replace_file
 from epochfence.system.locks import try_lock
 
 START_TIMEOUT_S = 300.0
-"""A start takes seconds, but minutes on a busy machine. The death of the broker ends the wait at once."""
+"""Startup normally takes seconds, but minutes on a busy machine. A broker crash is detected immediately."""
 STOP_PATIENCE_S = 15.0
 """How long the broker may take to stop before it is killed. It usually takes one or two seconds."""
 _FORMAT_TIMEOUT_S = START_TIMEOUT_S
@@ -43,11 +48,11 @@ def _silent(_line: str) -> None:
 
 
 class LocalBroker:
-    """A single-node Apache Kafka (KRaft) on 127.0.0.1. All its files are in `directory`.
+    """A single-node Apache Kafka (KRaft) on 127.0.0.1, with all its files in `directory`.
 
-    It continues after the end of the process that has started it. Acknowledged records survive a stop. A power cut may
-    lose some, because Kafka leaves the writing to the operating system and relies on replicas, and there are none. A
-    stop under load may leave transactions open. The next start ends them (lost_markers.py).
+    The broker outlives the process that started it. Acknowledged records survive a restart, but not necessarily a power
+    loss: Kafka relies on replicas instead of fsync, and there are none. Stopping under load can leave hanging
+    transactions, which the next start repairs (see lost_markers.py).
     """
 
     def __init__(self, directory: Path | None = None) -> None:
@@ -63,14 +68,12 @@ class LocalBroker:
         secure: bool | None = None,
         users: Collection[str] = (),
     ) -> RunningBroker:
-        """Start the broker and return when it serves groups and transactions. If it runs already, return it.
+        """Start the broker unless it is running, and wait until it serves groups and transactions.
 
-        With `secure` it has TLS, a password for each of the `users`, and refuses all requests without a right. None
-        means the same as at the last start. The data stays in each case. `timeout_s` does not include the first
-        download of the jars.
-
-        Raises UsageError if Java, Maven or the jars are missing, or if a running broker differs from `secure`. Raises
-        ClusterError if the broker does not become ready.
+        `secure=True` enables TLS and ACLs, and creates a password for each of `users`. None keeps the previous mode.
+        Switching modes preserves the data. `timeout_s` excludes the initial download of the jars.
+        Raises UsageError if Java, Maven or the jars are missing, or if the broker is running in the other mode. Raises
+        ClusterError if it does not become ready.
         """
         with self._locked():
             running = self.status()
@@ -87,7 +90,7 @@ class LocalBroker:
             return running
 
     def stop(self) -> bool:
-        """Stop only this broker and keep its data. Returns False if it did not run."""
+        """Stop the broker and keep its data. Return False if it was not running."""
         if not self._files.state_file.exists():
             return False
         with self._locked():
@@ -102,15 +105,15 @@ class LocalBroker:
             return was_running
 
     def status(self) -> RunningBroker | None:
-        """The broker if its process runs. It may not be ready yet; `start` waits for that."""
+        """Return the running broker, or None. It may not be ready yet; `start` waits for that."""
         return self._files.status()
 
     def admin(self) -> AdminClient:
-        """A client with all permissions on the running broker, even a secure one."""
+        """Return an admin client with full permissions on the running broker."""
         return self._files.admin()
 
     def missing(self) -> str | None:
-        """The reason why the broker cannot start on this machine, and the remedy; or None."""
+        """Return which prerequisite is missing and how to install it, or None if the broker can start."""
         try:
             java.find_java()
             if not java.jars_are_resolved(self._jars):
@@ -145,8 +148,8 @@ class LocalBroker:
                 self._end_open_transactions(progress)
                 return running
             except _PortTakenError:
-                # 1. This process has found a free port and closed it. 2. Another process has taken it. 3. The broker
-                # could not bind it. The next try uses another free port.
+                # Another process took the port after we found it free but before the broker bound it. The next attempt
+                # picks a different one.
                 if attempt == _TRIES:
                     raise
         raise AssertionError("unreachable")
@@ -154,13 +157,13 @@ class LocalBroker:
     def _start_once(self, java_binary: str, deadline: float, secure: bool | None) -> RunningBroker:
         state = self._prepare(java_binary, secure)
         token = f"-Depochfence.broker.token={uuid.uuid4().hex}"
-        # The reason of a failed start must come from this start's logs.
+        # Rotate the logs, so that a startup failure is not diagnosed from an earlier run's errors.
         for log in (self.log_file, self._console_file):
             if log.exists():
                 log.replace(log.with_name(f"{log.name}.before"))
         command = [*self._java_command(java_binary), token, "kafka.Kafka", self._properties_file.name]
         pid = spawn(command, self._console_file, self.directory)
-        # This comes first, so that `stop` finds the process even if this program dies now.
+        # Save the pid before waiting, so that `stop` can find the broker even if this program dies.
         self._files.write_state(replace(state, pid=pid, token=token))
         try:
             self._wait_until_ready(deadline - time.monotonic())
@@ -188,7 +191,7 @@ class LocalBroker:
             progress(f"transactions that the last stop may have left open were not ended: {error}")
 
     def _prepare(self, java_binary: str, secure: bool | None) -> BrokerState:
-        """Choose ports, write the configuration, format the storage, and write the state without a process."""
+        """Choose ports, write the configuration and format new storage. Return the saved state, without a pid."""
         (self.directory / "logs").mkdir(parents=True, exist_ok=True)
         earlier = self._files.read_state()
         if secure is None:
@@ -198,8 +201,8 @@ class LocalBroker:
         cluster_id = earlier.cluster_id if earlier else base64.urlsafe_b64encode(uuid.uuid4().bytes).decode()[:22]
         state = BrokerState(port, controller_port, cluster_id, internal_port=internal_port if secure else None)
         self._files.write_state(state)
-        # Java gets only paths within its working directory. So no path contains a comma (two data directories), a colon
-        # (two class paths) or a space.
+        # Pass Java only relative paths. An absolute one could contain a comma (the log.dirs separator), a colon (the
+        # classpath separator) or a space.
         data = Path("data")
         if secure:
             (self.directory / data).mkdir(exist_ok=True)
@@ -228,7 +231,7 @@ class LocalBroker:
             raise ClusterError(f"the broker's storage in {self.directory} cannot be formatted: {said[-1]}")
 
     def _java_command(self, java_binary: str) -> list[str]:
-        """The command to run in the broker's directory."""
+        """Return the JVM command prefix. Its classpath and log paths are relative to the broker's directory."""
         return [
             str(Path(java_binary).absolute()),
             *HEAP_OPTIONS,
@@ -255,7 +258,7 @@ class LocalBroker:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Block every other start and stop in this directory. The system releases the lock if its owner dies."""
+        """Serialize starts and stops across processes. The OS releases the lock if its holder dies."""
         try:
             self.directory.mkdir(parents=True, exist_ok=True)
             lock = (self.directory / "lock").open("w")
@@ -277,21 +280,21 @@ class _PortTakenError(ClusterError):
 
 
 def free_port() -> int:
-    """A free loopback port."""
+    """Return a free loopback port."""
     return _free_ports([0])[0]
 
 
 def _free_ports(wanted: list[int]) -> list[int]:
-    """A free loopback port for each wanted one: the same if it is free, otherwise any other.
+    """Return a free loopback port for each preferred port, substituting another where it is taken or 0.
 
-    All stay open until all are found, so that no two are equal.
+    The sockets stay bound until the end, so the ports are distinct.
     """
     sockets: list[socket.socket] = []
     try:
         for port in wanted:
             held = socket.socket()
             sockets.append(held)
-            # Like the broker itself. Otherwise old connections of the last broker would block its port.
+            # Match the broker's setting. Otherwise connections in TIME_WAIT would make its last port look taken.
             held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 held.bind(("127.0.0.1", port))

@@ -1,13 +1,10 @@
-"""Ends the transactions that a lone broker has left open when it stopped.
+"""Repairs hanging transactions after a single-node Kafka broker restarts.
 
-Seen with Apache Kafka 4.4.0, if a broker without replicas stops or is killed under load:
-
-1. A producer commits. The coordinator notes the commit in its log, `__transaction_state`.
-2. The coordinator writes a marker into each partition of the transaction.
-3. The broker stops before all markers are written. After the start some partitions lack their marker.
-
-No timeout ends the transaction in such a partition, and readers of committed records wait for ever. The coordinator's
-log still has the result of the transaction, so this module writes the missing markers.
+To commit or abort, the coordinator records the outcome in `__transaction_state`, and then writes a marker to each
+partition of the transaction. If an unreplicated broker stops or is killed under load, some markers can be lost
+(observed with Kafka 4.4.0). No timeout closes such a transaction, so read_committed consumers block forever.
+`LocalBroker` calls `write_lost_markers` at startup, which rebuilds the markers from the recorded outcomes. In this
+module, "epoch" means Kafka's producer or coordinator epoch.
 """
 
 import logging
@@ -26,25 +23,25 @@ _COORDINATORS_LOG = "__transaction_state"
 _TIMEOUT_S = 10.0
 _COMMITTED = 4
 _ABORTED = 5
-"""The coordinator notes these statuses when it believes that all markers are written."""
+"""The statuses that the coordinator records once it believes that all markers are written."""
 
 Place = tuple[str, int]
 
 
 class Note(NamedTuple):
-    """The coordinator's note about a producer's transaction: Kafka's TransactionLogValue."""
+    """A record of `__transaction_state`: Kafka's TransactionLogValue."""
 
     producer_id: int
     epoch: int
     status: int
     places: frozenset[Place]
-    """The partitions of the transaction. The note that completes it lists none."""
+    """The partitions in the transaction. Empty in the entry that completes it."""
     at_ms: int
     began_ms: int
 
 
 class _Marker(NamedTuple):
-    """The missing end of a transaction in one partition."""
+    """A commit or abort marker that is missing from one partition."""
 
     place: Place
     producer_id: int
@@ -55,20 +52,21 @@ class _Marker(NamedTuple):
 
 
 def write_lost_markers(admin: AdminClient, config: dict[str, Any], access: dict[str, Any]) -> int:
-    """Write the missing markers, as the coordinator's log has them. Returns their number.
+    """Write the missing markers of completed transactions, and return how many were written.
 
-    If the coordinator still has a transaction as open, it is left alone. `config` is librdkafka's for a reader.
-    `access` is kafka-python's, which can write markers. Raises KafkaException or ClusterError.
+    Transactions that the coordinator still considers open are left alone. `consumer_config` is for librdkafka. Raises
+    KafkaException or ClusterError.
     """
     waiting = _places_behind_open_transactions(admin)
     if not waiting:
         return 0
-    from kafka.errors import KafkaError as RefusedError  # takes a tenth of a second
+    # Imported lazily, because kafka-python takes about 0.1 s to load.
+    from kafka.errors import KafkaError as RefusedError
 
     try:
         with _MarkerWriter(access) as writer:
-            # Producers may be at work. A marker is lost only if the same records are open before and after the notes
-            # were read, and the notes say that their transaction is complete.
+            # Producers may be active. A marker is lost only if the same transaction is open in the partition both
+            # before and after reading the transaction log, and that log shows it as complete.
             before = writer.open_in(waiting)
             notes = list(_notes(admin, config, {producer.producer_id for _, producer in before}))
             missing = list(_markers([one for one in writer.open_in(waiting) if one in before], notes))
@@ -93,10 +91,10 @@ def _ends(admin: AdminClient, places: list[TopicPartition], level: IsolationLeve
 
 
 def _notes(admin: AdminClient, config: dict[str, Any], producer_ids: set[int]) -> Iterator[Note]:
-    """The notes about these producers, each one's in their order. Compaction may have left only the newest."""
+    """Yield the entries of these producers, in order per producer. Compaction may have left only the latest."""
     numbers = admin.list_topics(_COORDINATORS_LOG, timeout=_TIMEOUT_S).topics[_COORDINATORS_LOG].partitions
     places = [TopicPartition(_COORDINATORS_LOG, number, OFFSET_BEGINNING) for number in numbers]
-    # While a producer works, no fetch is empty, and librdkafka never reports the end of the partition.
+    # Stop at the current end offsets: while a producer is active no fetch is empty, so librdkafka never reports EOF.
     ends = dict(zip(numbers, _ends(admin, places, IsolationLevel.READ_UNCOMMITTED), strict=True))
     options = {"group.id": "epochfence-broker", "enable.auto.commit": False, "enable.partition.eof": True}
     reader = Consumer({**config, **options})
@@ -115,6 +113,7 @@ def _notes(admin: AdminClient, config: dict[str, Any], producer_ids: set[int]) -
                     raise ClusterError(f"{_COORDINATORS_LOG} cannot be read: {error}")
                 if error is not None or (message.offset() or 0) + 1 >= ends[number]:
                     unread.discard(number)
+                # The int64 producer id follows the int16 version.
                 if error is None and value is not None and int.from_bytes(value[2:10]) in producer_ids:
                     yield note_of(value)
     finally:
@@ -122,7 +121,12 @@ def _notes(admin: AdminClient, config: dict[str, Any], producer_ids: set[int]) -
 
 
 def note_of(value: bytes) -> Note:
-    """Decode a value of the coordinator's log. From version 1 on, lengths are varints and records end with tags."""
+    """Decode a TransactionLogValue.
+
+    Layout: version (int16), producer id (int64), epoch (int16), timeout (int32), status (int8), an array of (topic,
+    int32 partitions), update time (int64), start time (int64). From version 1, lengths are varints holding length + 1,
+    and each struct ends with tagged fields, which are skipped.
+    """
     read = BytesIO(value).read
 
     def numbers(form: str) -> tuple[int, ...]:
@@ -151,7 +155,7 @@ def note_of(value: bytes) -> Note:
 
 
 class _MarkerWriter:
-    """kafka-python's admin client: librdkafka can neither name the open transactions of a partition nor end them."""
+    """Wraps kafka-python's admin client, because librdkafka supports neither DescribeProducers nor WriteTxnMarkers."""
 
     def __init__(self, access: dict[str, Any]) -> None:
         from kafka import TopicPartition as Asked
@@ -169,7 +173,7 @@ class _MarkerWriter:
         self._admin.close()
 
     def open_in(self, places: Iterable[TopicPartition]) -> list[tuple[Place, Any]]:
-        """Each of these partitions with the state of each producer that has an open transaction in it."""
+        """Return (partition, producer state) for each open transaction in these partitions."""
         described = self._admin.describe_producers([self._asked(place.topic, place.partition) for place in places])
         return [
             ((place.topic, place.partition), producer)
@@ -216,15 +220,17 @@ def _markers(still_open: list[tuple[Place, Any]], notes: list[Note]) -> Iterator
 
 
 def end_of(place: Place, record_ms: int, notes: list[Note]) -> Note | None:
-    """The note that completes the transaction of a producer's last record in `place`. None if it is open or unknown.
+    """Return the entry that completed the transaction of a producer's last record in `partition`.
 
-    That is the last transaction that lists the partition, because a later one would have written a marker there. The
-    order of the notes decides, because a clock can step back. Time decides only if the record's transaction does not
-    list the partition: compaction has removed that note, or the broker does not verify transactions.
+    `record_ms` is that record's timestamp. Return None if the transaction is still open or cannot be identified.
+    It is normally the last transaction that lists the partition, since a later one would have written a marker there.
+    Log order is preferred because clocks can step back. Timestamps are the fallback when no entry of the transaction
+    lists the partition: it was compacted away, or the broker does not verify transactions.
     """
     last = max((at for at, note in enumerate(notes) if place in note.places), default=None)
     ends = [note for note in notes[last:] if note.status in (_COMMITTED, _ABORTED)]
     listed = ends[0] if ends and last is not None else None
+    # Fall back to timestamps if there is no candidate, or it completed before the record was written.
     if listed is None or listed.began_ms <= listed.at_ms < record_ms:
         if notes and notes[-1].places and notes[-1].began_ms <= record_ms:
             return None  # the record may belong to the transaction that is open now

@@ -1,4 +1,8 @@
-"""Starts the broker's process in a session of its own, and ends only that process."""
+"""Starts and stops the local Kafka broker's Java process.
+
+The broker outlives the program that started it, so its saved pid may since have been reused. A unique `token` on the
+broker's command line identifies it, and is checked before any signal is sent.
+"""
 
 import os
 import signal
@@ -14,14 +18,11 @@ POLL_S = 0.05
 
 
 def spawn(command: Sequence[str], console: Path, directory: Path | None = None) -> int:
-    """Start `command` so that it survives this process and its terminal. Returns its pid.
-
-    Its output goes to `console`. `directory` is its working directory, by default the current one.
-    """
+    """Start a detached process in `directory`, append its output to `output_file`, and return its pid."""
     console.touch(mode=0o600)
     with console.open("ab") as output:
-        # In a new session, neither Ctrl-C nor the end of the terminal stops the broker. os.posix_spawn cannot start
-        # one in a Python that was built for an old C library, such as conda's.
+        # A new session shields the broker from Ctrl-C and terminal hangup. os.posix_spawn cannot create one if Python
+        # was built against an old C library, as conda's is.
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -36,7 +37,7 @@ def spawn(command: Sequence[str], console: Path, directory: Path | None = None) 
 
 
 def run(command: Sequence[str], timeout_s: float, directory: Path | None = None) -> "subprocess.CompletedProcess[str]":
-    """Run a Java program to its end and return its output. Raises subprocess.TimeoutExpired."""
+    """Run a Java program to completion and capture its output. Raises subprocess.TimeoutExpired."""
     return subprocess.run(
         command,
         stdin=subprocess.DEVNULL,
@@ -51,12 +52,12 @@ def run(command: Sequence[str], timeout_s: float, directory: Path | None = None)
 
 
 def _java_environment() -> dict[str, str]:
-    """With the locale C, Java cannot open files with accents in their path."""
+    """Force a UTF-8 locale: in the C locale, Java cannot open non-ASCII paths."""
     return {**os.environ, "LC_ALL": "C.UTF-8"}
 
 
 def terminate(pid: int, token: str, patience_s: float) -> None:
-    """End the process if it has the token: with SIGTERM, and after `patience_s` with SIGKILL."""
+    """Stop the broker with SIGTERM, and with SIGKILL if it is still running after `timeout_s`."""
     for end, wait_s in ((signal.SIGTERM, patience_s), (signal.SIGKILL, patience_s)):
         if not _signal_if_ours(pid, token, end):
             return
@@ -68,16 +69,13 @@ def terminate(pid: int, token: str, patience_s: float) -> None:
 
 
 def _signal_if_ours(pid: int, token: str, end: signal.Signals) -> bool:
-    """Send a signal to the process. Returns False if it does not have the token or has ended.
+    """Signal the process. Return False if it has exited or does not have the token.
 
-    1. Open a handle on the process.
-    2. Check its token.
-    3. Send the signal through the handle.
-
-    If the process ends between 2 and 3 and another one gets its pid, the handle still means the old process, and the
-    other one gets no signal.
+    The pidfd is opened before the token is checked. If the pid is reused between the check and the signal, the pidfd
+    still refers to the old process, so the new one is never signaled.
     """
-    if not hasattr(os, "pidfd_open"):  # other systems than Linux have only the pid
+    # pidfds exist only on Linux.
+    if not hasattr(os, "pidfd_open"):
         if not is_ours(pid, token):
             return False
         with suppress(ProcessLookupError):

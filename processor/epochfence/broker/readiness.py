@@ -15,20 +15,19 @@ from epochfence.log.local_broker import LIBRDKAFKA_LOGGER
 POLL_S = 0.05
 _ASK_S = 2.0
 _PROBE = "epochfence-broker-ready"
-"""The group and the transactional id of the probe. They are fixed, because new ones at each start would fill the
-coordinator's log."""
+"""The group id and transactional id of the checks. Constant, so that ids do not pile up in the coordinator's log."""
 
 
 def wait_until_ready(
     bootstrap_servers: str, timeout_s: float, still_alive: Callable[[], None], options: dict[str, Any] | None = None
 ) -> None:
-    """Return when the broker serves metadata, groups and transactions.
+    """Wait until the broker serves metadata, groups and transactions. Raise ClusterError after `timeout_s`.
 
-    `still_alive` is called repeatedly, and raises if waiting is useless. Raises ClusterError after `timeout_s`.
+    `check_alive` runs before each poll, and should raise if the broker has exited. `options` go to librdkafka.
     """
     deadline = time.monotonic() + timeout_s
     host, port = bootstrap_servers.rsplit(":", 1)
-    # Try a plain connection first, because a client waits between its attempts.
+    # Poll with a raw TCP connection first, to avoid the Kafka client's reconnect backoff.
     _until(lambda: _connects(host, int(port)), deadline, still_alive, bootstrap_servers)
     config: dict[str, Any] = {
         "bootstrap.servers": bootstrap_servers,

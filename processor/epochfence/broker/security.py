@@ -1,4 +1,4 @@
-"""Makes the local broker secure: it creates the certificate, the passwords of users, and settings files for them.
+"""Creates the TLS certificate, SCRAM users and client config files for the secure local broker.
 
 All files are in the broker's directory, and only its owner can read the secret ones:
 
@@ -7,7 +7,7 @@ All files are in the broker's directory, and only its owner can read the secret 
     clients/NAME.toml           settings of epochfence for the user NAME, with the password
     clients/NAME.properties     the same for Kafka's own tools and other clients in Java
 
-The files of the users have the valid passwords. Each start sets them on the cluster again.
+The client files are the source of truth for passwords: every start reapplies them to the cluster.
 """
 
 import re
@@ -40,7 +40,7 @@ _VALID_DAYS = 3650
 _RENEWED_BEFORE_S = 30 * 86_400
 _EXTENSIONS = (
     "san=ip:127.0.0.1,dns:localhost",
-    # The certificate is its own authority, and clients trust it as such.
+    # Self-signed: clients trust the certificate as its own CA.
     "bc:c=ca:true",
     "ku:c=digitalSignature,keyCertSign",
     "eku=serverAuth,clientAuth",
@@ -52,7 +52,7 @@ _SCRAM_ITERATIONS = 4096
 
 
 class Security:
-    """The secrets in a broker's `directory`."""
+    """Manages the certificate and credentials in a broker's `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.clients = directory / CLIENTS
@@ -62,9 +62,9 @@ class Security:
         self._secrets = self._keystore.parent
 
     def make_certificate(self, java_binary: str) -> None:
-        """Create the broker's key and certificate, unless there is one that is valid for another month.
+        """Create the broker's key and certificate, unless the existing one is valid for another month.
 
-        keytool is part of every Java. Its command may not be on the path, so this calls its module.
+        Runs keytool as a Java module, because its executable may not be on the PATH.
         """
         if self._keystore.exists() and _ends_at_s(self._certificate) - time.time() > _RENEWED_BEFORE_S:
             return
@@ -83,8 +83,7 @@ class Security:
         self._certificate.write_text(_keytool([*command, "-exportcert", "-rfc", *store]))
 
     def of_broker(self) -> dict[str, str]:
-        """The broker's settings for its key and the certificates that it trusts. Paths are relative to its
-        directory."""
+        """Return the broker's keystore and truststore properties, with paths relative to its directory."""
         directory = self._certificate.parent
         return {
             "ssl.keystore.location": str(self._keystore.relative_to(directory)),
@@ -93,7 +92,7 @@ class Security:
         }
 
     def superuser_access(self) -> dict[str, Any]:
-        """kafka-python's settings to connect as the superuser."""
+        """Return the kafka-python options for connecting as the superuser."""
         return {
             "security_protocol": "SASL_SSL",
             "ssl_cafile": str(self._certificate),
@@ -103,7 +102,7 @@ class Security:
         }
 
     def set_users(self, admin: AdminClient, names: Iterable[str], bootstrap_servers: str) -> None:
-        """Set the passwords of these users, and of those that already have a file. Raises ClusterError."""
+        """Set SCRAM passwords and write client files for `names` and all existing users. Raises ClusterError."""
         known = {file.stem for file in self.clients.glob("*.toml")}
         passwords = {name: self._password_of(name) for name in sorted({SUPERUSER, *names, *known})}
         info = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_512, _SCRAM_ITERATIONS)
@@ -159,7 +158,7 @@ def _toml_text(value: str) -> str:
 
 
 def _ends_at_s(certificate: Path) -> float:
-    """When a certificate expires; 0 if it cannot be read."""
+    """Return the certificate's expiry as Unix time, or 0 if it is unreadable."""
     try:
         (found,) = ssl.create_default_context(cafile=certificate).get_ca_certs()
         return float(ssl.cert_time_to_seconds(str(found["notAfter"])))

@@ -1,4 +1,7 @@
-"""For tests of your own tools and agents (docs/guides/test-your-tools.md), and of planners, gateways and compensators.
+"""Helpers for testing your own tools, agents and protocol clients (docs/guides/test-your-tools.md).
+
+`unfenced` calls tools without a fence, `MemoryFence` injects faults into them, and `probe` checks their undos against a
+test backend. `MemoryCluster` replaces Kafka, and `run` runs a test in virtual time:
 
     from epochfence.testing import MemoryCluster, run
 

@@ -1,11 +1,14 @@
-"""Scenarios that every adapter for an agent framework must pass: see docs/guides/adapters.md.
+"""The conformance suite for agent framework adapters (docs/guides/adapters.md).
 
     @pytest.mark.parametrize("scenario", SCENES)
     def test_my_adapter(scenario):
         play(scenario, MyDriver)
 
-A scenario runs the real framework with a scripted model, a log in memory and virtual time. It judges the world, and the
-texts that the model has read.
+Each scenario runs the real framework with a scripted model, an in-memory log and virtual time. It then checks which
+seats are booked in a fake backend, and which messages the model received. An adapter's author implements `Driver`.
+
+The public names use "scene" for a scenario, `Ask` for a tool call, "answer" for a tool result, "note" for a notice to
+the model, and "take back" for roll back.
 """
 
 import asyncio
@@ -39,59 +42,61 @@ class Ask:
 
 
 class Script:
-    """A model that makes the given calls, one in each reply, and then says "done"."""
+    """A fake model that makes the given tool calls, one per reply, and then replies "done"."""
 
     def __init__(self, *asks: Ask) -> None:
         self._left = iter(asks)
         self.answers: list[str] = []
-        """The answers of tools in the newest request."""
+        """The tool results in the latest model request."""
         self.texts: list[str] = []
-        """Its other texts."""
+        """The other messages in that request."""
 
     def reply(self, answers: Sequence[str], texts: Sequence[str]) -> Ask | str:
-        """The model's reply to a request that has these answers of tools, and these texts of the user or a program."""
+        """Record a model request's tool results (`answers`) and other messages (`texts`); return the next reply."""
         self.answers = list(answers)
         self.texts = list(texts)
         return next(self._left, "done")
 
     def times_read(self, words: str) -> int:
-        """How often these words stand in the newest request."""
+        """Count the occurrences of a substring in the latest model request."""
         return sum(text.count(words) for text in (*self.answers, *self.texts))
 
 
 class Driver(ABC):
-    """One conversation in one framework, with the adapter and with the framework's defaults."""
+    """Runs one conversation through the adapter under test, using the framework's default settings."""
 
     has_history: ClassVar[bool] = True
-    """False for a server, which sees no history. Then it needs only `turn`."""
+    """False for a tool server, which never sees the message history. Such a driver only implements `turn`."""
 
     def __init__(self, conversation: str) -> None:
         self.conversation = conversation
-        """The id under which the fence knows the conversation. A driver may change it."""
+        """The conversation id passed to the fence. A driver may change it."""
 
     @abstractmethod
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
-        """The user says something, and an agent runs until its model says a text. `tools`: functions by the names that
-        the model uses."""
+        """Send a user message and run the agent until the model replies with text.
+
+        `tools` maps the names that the model uses to functions.
+        """
 
     def sub_agent(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Any:
-        """A tool for `turn` that runs another agent. Its name is `helper`, and its parameter is `request`."""
+        """Build a tool for `turn` that runs another agent. Its signature must be `helper(request)`."""
         raise NotImplementedError
 
     async def save(self) -> Any:
-        """A copy of the history."""
+        """Return a copy of the message history."""
         raise NotImplementedError
 
     async def load(self, saved: Any) -> None:
-        """Go on from a copy of the history, as after a crash or a fork."""
+        """Resume from a saved history, as after a crash or a fork."""
         raise NotImplementedError
 
     async def trim(self) -> None:
-        """Shorten the history in the framework's own way, so that the model reads none of the calls so far."""
+        """Trim the history with the framework's own mechanism, so that the model sees no earlier tool call."""
         raise NotImplementedError
 
     async def rewind(self, fence: Fence, saved: Any) -> None:
-        """Go on from a copy of the history, and roll back the later calls."""
+        """Resume from a saved history and roll back the calls made since."""
         raise NotImplementedError
 
 
@@ -101,7 +106,7 @@ class SoldOutError(Exception):
 
 @dataclass
 class _SceneSetup:
-    """Seats, a tool that books them, and a conversation."""
+    """The fixture of a scenario: a fake seat backend, its fenced `book` tool, and a driver."""
 
     driver_of: Callable[[str], Driver]
     cluster: MemoryCluster = field(default_factory=MemoryCluster)
@@ -140,6 +145,7 @@ class _SceneSetup:
 
     @asynccontextmanager
     async def process(self) -> AsyncIterator[Fence]:
+        """Open a new fence on the same log. Each block simulates one process lifetime."""
         async with Fence.open([self.book], connection=self.cluster.connect(), answer_timeout_ms=20_000) as fence:
             yield fence
 
@@ -152,22 +158,25 @@ class _SceneSetup:
         return script
 
 
+# Seat numbers that make `book` misbehave.
 _SLOW = 91
 _BROKEN = 92
 _SOLD_OUT = 93
 _STOPS_THE_LOG = 94
 _INVALID = 99
+# Fragments of the notices that the fence sends to the model.
 _BEING_UNDONE = "is being undone"
 _TAKEN_BACK = "taken back"
 
 SCENES: dict[str, Callable[[_SceneSetup], Awaitable[None]]] = {}
-"""The scenarios by their names."""
+"""All scenarios by name."""
 
 
 def play(scene: str, driver_of: Callable[[str], Driver]) -> None:
-    """Play a scenario. `driver_of` makes a driver from the id of a conversation.
+    """Run the scenario named `scene`. `driver_of` creates a driver for a conversation id.
 
-    Raises AssertionError if the adapter fails, and unittest's SkipTest if the scenario needs a history that it lacks.
+    Raises AssertionError if the adapter fails, and `unittest.SkipTest` if the scenario needs a message history and the
+    driver has none.
     """
 
     async def played() -> None:
@@ -179,6 +188,7 @@ def play(scene: str, driver_of: Callable[[str], Driver]) -> None:
 
 
 def _scene(function: Callable[[_SceneSetup], Awaitable[None]]) -> Callable[[_SceneSetup], Awaitable[None]]:
+    """Register a scenario. Its function name becomes a public key of `SCENES`, so it must not change."""
     SCENES[function.__name__.strip("_").replace("_", " ")] = function
     return function
 
@@ -192,7 +202,7 @@ def _expect_read(script: Script, words: str, times: int = 1) -> None:
     _expect(script.times_read(words), times, f"times that {words!r} stands in {script.answers + script.texts}")
 
 
-# ---- one call -------------------------------------------------------------------------------------------------------
+# ---- Single calls ----------------------------------------------------------------------------------------------------
 
 
 @_scene
@@ -267,7 +277,7 @@ async def _another_tool_makes_two_equal_calls(stage: _SceneSetup) -> None:
     _expect(stage.seats, [1, 1], "seats")
 
 
-# ---- the log does not answer ----------------------------------------------------------------------------------------
+# ---- The log is unavailable ------------------------------------------------------------------------------------------
 
 
 async def _expect_the_run_to_end(stage: _SceneSetup, fence: Fence, ask: Ask, **tools: Any) -> None:
@@ -307,11 +317,11 @@ async def _the_run_ends_if_the_log_is_away_in_a_sub_agent(stage: _SceneSetup) ->
         await _expect_the_run_to_end(stage, fence, stage.ask("helper", request="a seat"), helper=helper)
 
 
-# ---- restoring ------------------------------------------------------------------------------------------------------
+# ---- Restoring calls that are in the log but missing from the history ------------------------------------------------
 
 
 async def _lose(stage: _SceneSetup, *asks: Ask, **tools: Any) -> None:
-    """Make calls in a process whose history is lost."""
+    """Run a turn and then discard its messages, as if the process crashed before saving them."""
     async with stage.process() as fence:
         saved = await stage.driver.save()
         await stage.turn(fence, *asks, **tools)
@@ -409,7 +419,7 @@ async def _the_lost_call_of_a_sub_agent_is_restored_as_a_note(stage: _SceneSetup
     _expect_read(script, "is yours", 0)
 
 
-# ---- rolling back ----------------------------------------------------------------------------------------------------
+# ---- Rollback --------------------------------------------------------------------------------------------------------
 
 
 @_scene

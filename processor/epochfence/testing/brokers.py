@@ -1,7 +1,7 @@
-"""Provides a Kafka for tests: a container of the official image, the local broker, or an existing cluster.
+"""Provides a Kafka cluster for pytest fixtures.
 
-`EPOCHFENCE_TEST_CLUSTER` chooses one (`container`, `local`, `given`). If this machine cannot provide it, the tests are
-skipped. With `EPOCHFENCE_REQUIRE_ALL_RINGS=1` they fail.
+`EPOCHFENCE_TEST_CLUSTER` selects the kind: `container` (the official image), `local` (a Java process) or `given` (an
+existing cluster). Tests are skipped if a prerequisite is missing, or fail if `EPOCHFENCE_REQUIRE_ALL_RINGS=1`.
 """
 
 import os
@@ -25,12 +25,12 @@ FACE_VARIABLE = "EPOCHFENCE_TEST_CLUSTER"
 REQUIRE_VARIABLE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
 START_TIMEOUT_S = 120.0
 SHORT_LIVED_JAVA = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
-"""A broker for tests runs for minutes. Java's second compiler would take more time than it saves."""
+"""A test broker runs for only minutes, so the C2 JIT compiler would cost more time than it saves."""
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """A cluster that answers, and its kind."""
+    """A Kafka cluster that is ready for clients."""
 
     bootstrap_servers: str
     face: str
@@ -38,9 +38,9 @@ class Cluster:
 
 @contextmanager
 def provide(directory: Path, default: str = "container") -> Iterator[Cluster]:
-    """The cluster of the kind in `EPOCHFENCE_TEST_CLUSTER`, otherwise of the kind `default`.
+    """Yield a cluster of the kind in `EPOCHFENCE_TEST_CLUSTER`, falling back to `default`.
 
-    `directory` is for a local broker. Everything that was started is stopped and removed at the end.
+    A local broker stores its data in `directory`. A broker started here is stopped on exit.
     """
     face = os.environ.get(FACE_VARIABLE) or default
     faces: dict[str, Callable[[], Any]] = {"container": container, "local": lambda: local(directory), "given": given}
@@ -52,7 +52,7 @@ def provide(directory: Path, default: str = "container") -> Iterator[Cluster]:
 
 @contextmanager
 def local(directory: Path) -> Iterator[Cluster]:
-    """A local broker in a directory of its own. It is never the one that a user uses on this machine."""
+    """Run a broker in `directory`, separate from the user's own development broker."""
     broker = LocalBroker(directory)
     missing = broker.missing()
     if missing:
@@ -65,7 +65,7 @@ def local(directory: Path) -> Iterator[Cluster]:
 
 @contextmanager
 def given() -> Iterator[Cluster]:
-    """The cluster at `EPOCHFENCE_BOOTSTRAP_SERVERS`; each test uses topics of its own there."""
+    """Use the cluster at `EPOCHFENCE_BOOTSTRAP_SERVERS`. Tests are isolated by their topic prefixes."""
     bootstrap_servers = os.environ.get("EPOCHFENCE_BOOTSTRAP_SERVERS")
     if not bootstrap_servers:
         cannot(f"{FACE_VARIABLE}=given needs EPOCHFENCE_BOOTSTRAP_SERVERS")
@@ -75,24 +75,24 @@ def given() -> Iterator[Cluster]:
 
 @contextmanager
 def container() -> Iterator[Cluster]:
-    """A container of the official image, or of `EPOCHFENCE_KAFKA_IMAGE`.
+    """Run the official Kafka image, or `EPOCHFENCE_KAFKA_IMAGE`.
 
-    This uses testcontainers' generic container, because its KafkaContainer only knows Confluent's image. The broker
-    tells its clients its address, so its port must be known before it starts.
+    Uses testcontainers' generic container, because its KafkaContainer supports only Confluent's image. The port is
+    chosen up front because the broker needs it for its advertised listener.
     """
     try:
         from testcontainers.core.container import DockerContainer
     except ModuleNotFoundError:
         cannot(f"testcontainers is not installed: {install_command('testing')}")
 
-    # Imported by name, because a type checker takes the folder docker/ of this repository for the package.
+    # Imported dynamically, because type checkers mistake this repository's docker/ directory for the package.
     engine_error: type[Exception] = import_module("docker.errors").DockerException
 
     port = free_port()
     image = pinned_image()
     try:
         broker = DockerContainer(image)
-        # with_bind_ports would open the port on every interface. This opens it only for this machine.
+        # Bind to loopback only: with_bind_ports would expose the port on every interface.
         broker.ports[f"{port}/tcp"] = ("127.0.0.1", port)  # type: ignore[assignment]
         for name, value in container_environment(port).items():
             broker.with_env(name, value)
@@ -131,7 +131,7 @@ def _raise_if_exited(broker: Any) -> None:
 
 
 def cannot(reason: str) -> NoReturn:
-    """Skip the test, or fail if no test may be skipped, because this machine lacks something."""
+    """Skip the test because a prerequisite is missing, or fail it if skips are forbidden."""
     if os.environ.get(REQUIRE_VARIABLE) == "1":
         pytest.fail(f"{REQUIRE_VARIABLE}=1, but {reason}", pytrace=False)
     pytest.skip(reason)

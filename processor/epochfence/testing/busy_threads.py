@@ -1,6 +1,7 @@
-"""Finds threads that work for a test without its event loop's knowledge, such as those of anyio or aiosqlite.
+"""Detects busy threads that the event loop does not know about, such as those of anyio or aiosqlite.
 
-A thread counts as busy unless it waits on an empty queue. A wrong "busy" only costs real time.
+`VirtualTimeLoop` must not skip ahead while such a thread is working. A thread counts as busy unless its stack shows
+that it is waiting on an empty queue. A false positive only slows the test down.
 """
 
 import sys
@@ -8,7 +9,7 @@ import threading
 from types import FrameType
 
 _QUEUE_VARIABLES = {("queue", "get"): "self", ("concurrent.futures.thread", "_worker"): "work_queue"}
-"""(module, function) in which a worker waits for a job -> the variable that holds its queue."""
+"""Maps each (module, function) in which a worker waits for jobs to the local variable that holds its queue."""
 
 
 class BusyThreads:
@@ -18,7 +19,7 @@ class BusyThreads:
         self.ignored = {thread for thread in threading.enumerate() if not thread.name.startswith("ThreadPoolExecutor")}
 
     def find(self) -> list[threading.Thread]:
-        """The watched threads that are at work now."""
+        """Return the watched threads that are currently busy."""
         watched = [thread for thread in threading.enumerate() if self._is_watched(thread)]
         if not watched:
             return []
@@ -30,11 +31,12 @@ class BusyThreads:
 
 
 def _is_own(thread: threading.Thread) -> bool:
-    """Whether this is the running thread, or a worker of epochfence, whose jobs the event loop counts."""
+    """Return whether this is the current thread or an epochfence worker, whose jobs the loop already tracks."""
     return thread.name.startswith("epochfence") or thread is threading.current_thread()
 
 
 def _is_idle(frame: FrameType | None) -> bool:
+    # Skip frames such as Condition.wait to reach the function that is waiting.
     while frame is not None and frame.f_globals is vars(threading):
         frame = frame.f_back
     if frame is None:

@@ -1,4 +1,8 @@
-"""Calls fenced tools without a fence: no log, no deadline and no undo, but with a usable `this_call()`."""
+"""Implements `unfenced()`, which lets unit tests call fenced tools as ordinary functions.
+
+A `@fenced` function normally delegates to an open `Fence`. Here it delegates to a `PassThroughFence`: there is no log,
+deadline or undo, but `this_call()` still works. The probe subclasses it to intercept calls.
+"""
 
 import inspect
 import time
@@ -15,11 +19,11 @@ from epochfence.clients.token import FenceToken
 
 
 class DirectCall(RunningCall):
-    """`this_call()` of a call that no log knows."""
+    """The value of `this_call()` for a call that is not logged."""
 
     @classmethod
     def new(cls, tool: FencedTool) -> "DirectCall":
-        """A call with a key of its own."""
+        """Create a call with a unique idempotency key."""
         call_id = f"test/{tool.name}/{uuid.uuid4()}"
         return cls(
             call_id=call_id,
@@ -38,27 +42,24 @@ class DirectCall(RunningCall):
 
 
 class StandIn:
-    """Takes the place of a fence for every tool, and calls its function."""
+    """A fake fence that accepts every tool and calls its function directly."""
 
     def has(self, tool: FencedTool) -> bool:
-        """True for every tool."""
         return True
 
     def in_log(self, tool: str) -> str:
-        """The name as it is."""
         return tool
 
     def lacks_tool(self, name_in_log: str) -> bool:
-        """False for every tool."""
         return False
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call a coroutine function."""
+        """Call an async tool."""
         with self.receiving(DirectCall.new(tool)):
             return await run_to_end(tool.function(*args, **named))
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call a plain function in the caller's thread. A coroutine that it returns belongs to the same call."""
+        """Call a sync tool in the caller's thread. If it returns a coroutine, that runs as part of the same call."""
         call = DirectCall.new(tool)
         with self.receiving(call):
             returned = tool.function(*args, **named)
@@ -69,17 +70,17 @@ class StandIn:
             return await run_to_end(work)
 
     def receiving(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
-        """In this block the calls of fenced tools come here, and `this_call()` is `call`."""
+        """Route fenced calls in this block to this object, and make `this_call()` return `call`."""
         step = call_sites.Step(lambda: call_sites.CallIdentity("test", "direct", uuid.uuid4().hex), repeats=False)
         return call_sites.at(call_sites.CallSite(self, step, lambda: None, running=call))
 
 
 @contextmanager
 def unfenced() -> Iterator[None]:
-    """For unit tests: in this block, in all threads, a fenced tool is an ordinary function.
+    """Make fenced tools behave as ordinary functions for the duration of the block, in all threads.
 
-    It returns and raises what its function does, and each call has a `this_call()` with a new key. A call within a step
-    or transaction of an open fence is still fenced.
+    Results and exceptions pass through unchanged, and each call gets a `this_call()` with a new key. Calls inside a
+    step or transaction of an open fence are still fenced.
 
     Example:
 

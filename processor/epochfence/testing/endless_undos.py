@@ -1,7 +1,8 @@
-"""Ends a test in virtual time that waits for an undo which never succeeds.
+"""Aborts a virtual-time test that is waiting for an undo that never succeeds.
 
-The fence retries such an undo for ever, so there is always a next timer. A test may also sleep through a long outage on
-purpose. The retries during such a sleep do not count.
+The fence retries a failing undo forever. A timer is therefore always pending, and the loop's deadlock detection never
+fires. `MemoryCluster` reports each Compensation event (the outcome of an undo attempt) here instead. A test that
+deliberately sleeps through a long outage is not aborted.
 """
 
 import asyncio
@@ -19,24 +20,23 @@ _LONG_SLEEP_S = 60
 
 
 class UndoKeepsFailingError(NothingWillComeError):
-    """An undo has failed in each try. In production its call would be escalated, and retried without end."""
+    """An undo failed on every attempt. In production the call would be escalated and the undo retried forever."""
 
 
 class EndlessUndos:
-    """Counts the failed compensations of each call."""
-
     def __init__(self) -> None:
         self._failures: Counter[str] = Counter()
 
     def count(self, event: Compensation) -> None:
-        """Take the outcome of a try, and abort the test after too many failures in a row."""
+        """Record an undo attempt, and abort the test after too many consecutive failures for the same call."""
         loop = asyncio.get_running_loop()
         if event.outcome is Outcome.OK or not isinstance(loop, VirtualTimeLoop):
             del self._failures[event.call_id]
             return
         why, detail = remark_of(event.event_id)
         if not why:
-            return  # the test has written this event itself
+            # Without a reason code, the event came from the test itself and not from a compensator.
+            return
         self._failures[event.call_id] += 1
         if self._failures[event.call_id] < _MAX_FAILURES:
             return
@@ -47,7 +47,7 @@ class EndlessUndos:
 
 
 def _is_test_sleeping(task: "asyncio.Task[Any]") -> bool:
-    """Whether a task is in a long `asyncio.sleep` that the test has called, and not epochfence."""
+    """Return whether the task is in a long `asyncio.sleep` called by code outside epochfence."""
     coroutine: Any = task.get_coro()
     caller = ""
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:

@@ -1,7 +1,8 @@
-"""A cluster in memory with a processor, for tests of planners, gateways and compensators without a broker.
+"""An in-memory cluster with a processor, for testing clients without a Kafka broker.
 
-The clients, the bytes of events and decisions, the processor's task and its watchdog are the real ones. Only Kafka is
-missing: no record is lost, no process dies, and no transaction is aborted. `prove` verifies all decisions.
+Clients append events (calls, timeouts, results, compensations) through a `MemoryConnection`, and the processor writes
+one decision per event. The serialization, the partition task and the watchdog, which times out overdue calls, are
+production code. Only Kafka is faked, so there are no lost records, crashes or aborted transactions.
 """
 
 import asyncio
@@ -36,9 +37,9 @@ _LOOK_AFTER_S = 0.25
 
 
 class MemoryCluster:
-    """Topics and a processor in memory for one event loop. Use it with `epochfence.testing.run`.
+    """In-memory topics and a processor, bound to one event loop. Use it with `epochfence.testing.run`.
 
-    `watchdog_grace_ms` and `parameters` are settings of the processor. With a grace of None there is no watchdog.
+    `watchdog_grace_ms` and `parameters` configure the processor; `watchdog_grace_ms=None` disables the watchdog.
     `snapshot_interval` is the number of decisions between two snapshots of the open calls.
 
     Example:
@@ -76,17 +77,18 @@ class MemoryCluster:
         self._partitions = [
             MemoryPartition(n, self.facts, parameters, watchdog_grace_ms, snapshot_interval) for n in range(partitions)
         ]
-        self._connections: dict[MemoryConnection, None] = {}  # not a set: every run tells them in one order
+        # Used as an ordered set, so that connections are notified in a deterministic order.
+        self._connections: dict[MemoryConnection, None] = {}
         self._reachable = True
         self._deciding = True
         self._endless_undos = EndlessUndos()
         self._watching: asyncio.TimerHandle | None = None
 
-    # ---- for tests ------------------------------------------------------------------------------------------------
+    # ---- Used by tests -----------------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def connect(self) -> "AsyncIterator[MemoryConnection]":
-        """A connection for clients, closed at the end."""
+        """Open a client connection for the duration of the block."""
         connection = MemoryConnection(self)
         self._connections[connection] = None
         self._look_soon()
@@ -99,27 +101,29 @@ class MemoryCluster:
                 self._look_at(None)
 
     def stop_processor(self) -> None:
-        """Accept events from now on, but do not decide them."""
+        """Simulate a processor outage: events are still accepted, but not decided."""
         self._deciding = False
 
     def start_processor(self) -> None:
-        """Decide the waiting events, and continue."""
+        """Resume the processor and decide the backlog."""
         self._deciding = True
         for partition in self._partitions:
             self._decide(partition)
 
     def disconnect(self) -> None:
-        """From now on appending an event raises ClusterError."""
+        """Simulate a broker outage: appending an event raises ClusterError until `reconnect`."""
         self._reachable = False
 
     def reconnect(self) -> None:
-        """The cluster answers again."""
+        """End the simulated broker outage."""
         self._reachable = True
         self._look_soon()
 
     def decisions(self, call_id: str | None = None, *, ledgers: bool = False) -> list[CommittedDecision]:
-        """The decisions about one call or all calls, each partition in the order of `seq`. `ledgers` includes those
-        about ledgers."""
+        """Return the decisions for one call or all calls, ordered by partition and `seq`.
+
+        Set `ledgers` to include decisions about ledgers, the named lists that fences store in the log.
+        """
         return [
             found
             for partition in self._partitions
@@ -128,30 +132,30 @@ class MemoryCluster:
         ]
 
     def records(self) -> list[CallRecord]:
-        """The current call records."""
+        """Return the current record of every call that has not expired."""
         return [record for partition in self._partitions for record in partition.records]
 
     def prove(self) -> Proof:
-        """The result of `epochfence audit verify`. It verifies the log, and says nothing about your backend."""
+        """Verify the log like `epochfence audit verify`. This does not check your backend."""
         return prove(self)
 
     def partition(self, number: int) -> PartitionHistory:
-        """The records of a partition, as the audit reads them."""
+        """Return a partition's raw records, for the audit."""
         return self._partitions[number].log
 
     def decisions_from(self, number: int, offset: int) -> list[CommittedDecision]:
-        """A partition's decisions from an offset on."""
+        """Return the decisions of partition `number`, starting at `offset`."""
         decisions = self._partitions[number].decisions
         return decisions[bisect_left(decisions, offset, key=lambda found: found.offset) :]
 
-    # ---- for connections --------------------------------------------------------------------------------------------
+    # ---- Used by MemoryConnection ------------------------------------------------------------------------------------
 
     def committed_ends(self) -> dict[int, int]:
-        """For each partition that has decisions, the offset after the last one."""
+        """Return the end offset of each partition that has decisions."""
         return {each.number: each.decisions[-1].offset + 1 for each in self._partitions if each.decisions}
 
     def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
-        """A first batch that ends at the newest snapshots."""
+        """Return the decisions of unfinished calls in the latest snapshots, and the offsets to resume reading at."""
         decisions = []
         next_offsets = {}
         for partition in self._partitions:
@@ -162,13 +166,13 @@ class MemoryCluster:
         return Batch(decisions, next_offsets, caught_up=False)
 
     def now_ms(self) -> int:
-        """The brokers' clock: the event loop's."""
+        """Return the simulated broker time, which follows the event loop's clock."""
         return _BEGIN_MS + int(asyncio.get_running_loop().time() * 1000)
 
     def append(self, event: Event) -> Appended:
-        """Accept an event. The loop decides it soon.
+        """Append an event and schedule its decision for the next loop iteration.
 
-        Raises ClusterError while disconnected, and TooLargeError if a broker would refuse its size.
+        Raises ClusterError while disconnected, and TooLargeError if a real broker would reject the event's size.
         """
         if not self._reachable:
             raise ClusterError("the cluster in memory is disconnected")
@@ -192,16 +196,17 @@ class MemoryCluster:
             self._look_soon()
 
     # ---- the watchdog ---------------------------------------------------------------------------------------------
-    # A timer exists only while the watchdog has an open epoch. Otherwise a test that hangs would seem to wait for it.
+    # The timer is set only while a call can time out. A periodic timer would hide deadlocks from the virtual loop.
 
     def _look_soon(self) -> None:
-        """A decision, or the return of the cluster, may have made an epoch due."""
+        """Bring the next watchdog run forward, because a decision or a reconnect may have made a timeout due."""
         if self._connections:
             soon_s = asyncio.get_running_loop().time() + _LOOK_AFTER_S
             if self._watching is None or self._watching.when() > soon_s:
                 self._look_at(soon_s)
 
     def _look_at(self, when_s: float | None) -> None:
+        """Reschedule the watchdog for `when_s`, or cancel it for None."""
         if self._watching is not None:
             self._watching.cancel()
             self._watching = None
@@ -236,7 +241,7 @@ class MemoryConnection(LogReader):
 
     @property
     def prefix(self) -> str:
-        """The first part of the name of every topic."""
+        """The prefix of all topic names."""
         return self._cluster.prefix
 
     @property
@@ -255,11 +260,11 @@ class MemoryConnection(LogReader):
         return self._written
 
     def now_ms(self) -> int:
-        """The cluster's clock, in ms since 1970."""
+        """Return the cluster's Unix time in milliseconds."""
         return self._cluster.now_ms()
 
     async def append(self, event: Event) -> Appended:
-        """Write an event, and return its place."""
+        """Append an event and return its position."""
         if self._closed:
             raise ConnectionClosedError()
         stop_if_abandoned()
@@ -273,7 +278,7 @@ class MemoryConnection(LogReader):
         return self._watches.watch(call_id)
 
     async def read(self, start: Mapping[int, int]) -> AsyncIterator[Batch]:
-        """Yield the decisions from the offsets in `start` on, in batches and without end."""
+        """Yield batches of decisions from the offsets in `start`, until the connection is closed."""
         positions = {number: start.get(number, 0) for number in range(self.partition_count)}
         while True:
             self._decided.clear()
@@ -291,16 +296,17 @@ class MemoryConnection(LogReader):
                 raise ConnectionClosedError()
 
     async def committed_ends(self) -> Mapping[int, int]:
-        """For each partition the offset after its last decision."""
+        """Return the end offset of each partition that has decisions."""
         return self._cluster.committed_ends()
 
     async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
-        """A first batch that ends at the newest snapshots, with only the decisions about unfinished calls."""
+        """Return the decisions of unfinished calls in the latest snapshots, and the offsets to resume reading at."""
         return self._cluster.open_work(start, tool_prefix)
 
     async def decision(self, partition: int, seq: int) -> CommittedDecision:
-        """The decision with this `seq`. Raises LogError if there is none."""
-        for found in self._cluster.decisions_from(partition, seq - 1):  # no decision has a lower offset
+        """Return the decision with this `seq`, or raise LogError."""
+        # `seq` counts from 1, so the decision's offset is at least seq - 1.
+        for found in self._cluster.decisions_from(partition, seq - 1):
             if found.decision.seq == seq:
                 return found
         raise LogError(f"{self._cluster.facts.decisions_topic}[{partition}] has no decision with seq {seq}")
@@ -308,7 +314,7 @@ class MemoryConnection(LogReader):
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """The decisions about the same call before `found`: from the opening, up to the first that is `enough`."""
+        """Return the same call's decisions before `found`, oldest first. Stop after one satisfies `enough`."""
         before: list[CommittedDecision] = []
         for other in self._cluster.decisions_from(found.partition, 0):
             if other.offset >= found.offset or (before and enough(before[-1])):
@@ -318,15 +324,15 @@ class MemoryConnection(LogReader):
         return before
 
     async def max_body_bytes(self) -> int:
-        """The cluster's limit for arguments and payloads."""
+        """Return the size limit for arguments and payloads."""
         return self._cluster.parameters.max_body_bytes
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """The calls that the cluster remembers and that are `wanted`."""
+        """Return the retained call records that satisfy the predicate `wanted`."""
         return list(filter(wanted, self._cluster.records()))
 
     async def tool_call(self, partition: int, offset: int) -> ToolCall:
-        """The ToolCall at this offset. Raises LogError if there is none."""
+        """Return the ToolCall at this offset, or raise LogError."""
         topic = self._cluster.facts.input_topics[INPUT_TOPICS.index("tool-calls")]
         for record in self._cluster.partition(partition).read(topic, offset, offset + 1):
             event = EventDecoder("tool-calls", self._cluster.lookup)(record.key, record.value)
@@ -335,18 +341,19 @@ class MemoryConnection(LogReader):
         raise LogError(f"{topic}[{partition}]@{offset} is no ToolCall")
 
     def take(self, found: CommittedDecision) -> None:
-        """Give a committed decision to the watches."""
+        """Deliver a newly committed decision to its watches, and wake the readers."""
         key = found.decision.call_id.encode()
         if self._watches.wants(key):
             self._watches.deliver(key, found)
         self._decided.set()
 
     def close(self) -> None:
-        """End all watches."""
+        """Fail all watches and readers with ConnectionClosedError."""
         self._closed = True
         self._watches.fail(ConnectionClosedError())
         self._decided.set()
 
 
 def _call_of(found: CommittedDecision) -> tuple[str, int | None]:
+    """Return the call id and incarnation. The incarnation distinguishes calls that reuse an id."""
     return found.decision.call_id, found.decision.incarnation

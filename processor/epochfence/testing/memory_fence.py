@@ -1,4 +1,9 @@
-"""A real fence on a log in memory, which injects faults into the calls of its tools."""
+"""`MemoryFence`: a real fence on an in-memory log, with fault injection for users' tests.
+
+While the fence is open, each tool's function is patched to apply the next queued fault: a late start, a lost request or
+a lost response. Each undo is patched to escalate (`PersonNeeded`) after a few failures, so that a broken undo fails the
+test instead of being retried forever.
+"""
 
 import asyncio
 import inspect
@@ -29,6 +34,8 @@ _PAST_DEADLINE_S = 0.25
 
 
 class _Fault(StrEnum):
+    """Each value is the name of the `MemoryFence` method that queues the fault, for error messages."""
+
     LATE = "delay_next"
     LOST_REQUEST = "lose_next_request"
     LOST_ANSWER = "lose_next_answer"
@@ -37,9 +44,9 @@ class _Fault(StrEnum):
 class MemoryFence(Fence):
     """A `Fence` for tests. It needs no broker and no file, and works with the real clock and with `run`.
 
-    When its block ends, each call has settled and each undo has run, so a test can then look at its backend. `alerts`
-    has the story of each escalated call. Closing raises UndoKeepsFailingError if an undo has failed three times in a
-    row, and AssertionError if a fault has met no call.
+    Closing waits for all calls and undos to finish, so the test can then inspect its backend. `alerts` collects a
+    summary (`Story`) of each call escalated to an operator. Closing raises UndoKeepsFailingError if an undo failed
+    three times in a row, and AssertionError if an injected fault was never triggered.
 
     Example:
 
@@ -74,9 +81,9 @@ class MemoryFence(Fence):
         settle: float | None = None,
         **options: Any,
     ) -> "AsyncIterator[MemoryFence]":
-        """Open the fence. `timeout` and `settle`, in seconds, replace those of all its tools until it closes.
+        """Open the fence. `timeout` and `settle` (seconds) override those of all its tools until it closes.
 
-        The other options are those of `Fence.open`, without `connection`.
+        Accepts all other options of `Fence.open` except `connection`.
         """
         if "connection" in options:
             raise UsageError("a MemoryFence has its own log in memory: leave out connection=")
@@ -100,14 +107,15 @@ class MemoryFence(Fence):
                 fence.cluster = cluster
                 fence.alerts = alerts
                 fence._injector = injector
-                STAND_INS.append(fence)  # ahead of an `unfenced()` around the whole test suite
+                # Take precedence over an `unfenced()` block that wraps the whole test suite.
+                STAND_INS.append(fence)
                 stack.callback(STAND_INS.remove, fence)
                 yield fence
                 await fence._wait_until_settled()
 
     @classmethod
     def start(cls, tools: Iterable[object], **options: Any) -> "MemoryFence":
-        """`open` for a test without an event loop."""
+        """Open the fence from synchronous code. Takes the same options as `open`."""
         return cast(MemoryFence, super().start(tools, **options))
 
     def __enter__(self) -> "MemoryFence":
@@ -115,15 +123,15 @@ class MemoryFence(Fence):
         return self
 
     def delay_next(self, tool: object) -> None:
-        """The next call of this tool runs only after its deadline. `tool`: a function, a tool object or a name."""
+        """Delay the tool's next call until after its deadline. `tool` is a function, a tool object or a name."""
         self._inject(tool, _Fault.LATE)
 
     def lose_next_request(self, tool: object) -> None:
-        """The next call of this tool raises ConnectionResetError, and its function does not run."""
+        """Make the tool's next call raise ConnectionResetError without running its function."""
         self._inject(tool, _Fault.LOST_REQUEST)
 
     def lose_next_answer(self, tool: object) -> None:
-        """The next call of this tool runs its function, and then raises ConnectionResetError."""
+        """Make the tool's next call run its function and then raise ConnectionResetError."""
         self._inject(tool, _Fault.LOST_ANSWER)
 
     def _inject(self, given: object, fault: _Fault) -> None:
@@ -134,7 +142,7 @@ class MemoryFence(Fence):
         self._injector.faults[tool.name].append(fault)
 
     async def _wait_until_settled(self) -> None:
-        """A fence that closes leaves an undo to the next start if it is not due soon. A test has no next start."""
+        """Wait for all pending undos. A normal fence may defer them to its next start, but a test has none."""
         delays_s = backoffs(0.01, 0.25)
         while any(map(self._is_unsettled, self.cluster.records())):
             await asyncio.sleep(next(delays_s))
@@ -144,7 +152,6 @@ class MemoryFence(Fence):
 
 
 def _times(timeout: float | None, settle: float | None) -> dict[str, Any]:
-    """The fields of a tool that a test replaces."""
     fields: dict[str, Any] = {}
     for option, seconds in {"timeout": timeout, "settle": settle}.items():
         if seconds is not None:
@@ -161,14 +168,17 @@ class _Injector:
         self._loop = asyncio.get_running_loop()
         self._undo_failures: Counter[str] = Counter()
         self._broken_undos: dict[str, tuple[str, Exception]] = {}
-        """The key of a call -> its tool, and the last error of its undo."""
+        """Maps a call's idempotency key to its tool name and its last undo error."""
 
     def functions_of(self, tool: FencedTool) -> dict[str, Any]:
         return {"function": self._with_faults(tool), "undo": self._with_few_retries(tool)}
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
-        """Around the open fence. A broken undo is reported also if the test has failed, as its likely cause."""
+        """Raise on exit if an undo kept failing or a queued fault was never triggered.
+
+        A broken undo is reported even if the test raised, because it is the likely cause.
+        """
         try:
             yield
         finally:
@@ -199,13 +209,14 @@ class _Injector:
                 if delay_s:
                     asyncio.run_coroutine_threadsafe(asyncio.sleep(delay_s), self._loop).result()
                 returned = function(*args, **named)
+                # If the function returned an awaitable, the fault must stay active until that completes.
                 return continued(returned, fault.pop_all()) if inspect.isawaitable(returned) else returned
 
         return awaited if inspect.iscoroutinefunction(function) else plain
 
     @contextmanager
     def _next_fault(self, tool: FencedTool) -> Iterator[float]:
-        """Around one try of a tool. Yields the seconds by which its start is delayed."""
+        """Apply the next queued fault to the attempt in this block. Yield the start delay in seconds."""
         try:
             fault = self.faults[tool.name].popleft()
         except IndexError:
@@ -215,7 +226,8 @@ class _Injector:
         if fault is _Fault.LATE:
             yield max(this_call().deadline_s - self._loop.time(), 0) + _PAST_DEADLINE_S
         elif fault is _Fault.LOST_ANSWER:
-            with suppress(Exception):  # a refusal is an answer too
+            # An error response is lost just like a successful one.
+            with suppress(Exception):
                 yield 0
             raise ConnectionResetError("injected fault: the answer is lost")
         else:

@@ -1,4 +1,8 @@
-"""A partition of a log in memory, with the task that decides it and its watchdog."""
+"""One partition of a `MemoryCluster`: its log, the production `PartitionTask`, and a watchdog.
+
+The cluster calls `append` for each input event and then `decide`, which stands in for one Kafka transaction of the
+processor. The watchdog produces Timeout events for calls that are still open `grace_ms` after their deadline.
+"""
 
 from collections.abc import Iterable
 from concurrent.futures import Future
@@ -23,7 +27,7 @@ _LIMIT = 1_000
 
 
 class MemoryPartition:
-    """Partition `number` of the topics. With a grace of None there is no watchdog."""
+    """Partition `index` of every topic. `grace_ms=None` disables the watchdog."""
 
     def __init__(
         self,
@@ -50,7 +54,7 @@ class MemoryPartition:
         return restored
 
     def open_work(self, start: int, tool_prefix: str) -> OpenWork | None:
-        """The work in the newest snapshot from the offset `start` on, or None."""
+        """Return the unfinished calls' decisions from the latest snapshot at or after `start_offset`, if any."""
         topic = self._facts.decisions_topic
         found = newest_snapshot(self.log, topic, self._decoder, Bounds(start, self.log.ends[topic]))
         if found is None:
@@ -61,7 +65,7 @@ class MemoryPartition:
         return OpenWork([listed for listed in work.decisions if listed.offset >= start], work.read_from)
 
     def append(self, topic: str, event: Event, now_ms: int) -> int:
-        """Write an event; `now_ms` is the broker's timestamp. Returns its offset."""
+        """Append an event with the broker timestamp `now_ms`, and return its offset."""
         key = event.call_id.encode()
         value = encode_event(event)
         offset = self.log.ends[topic]
@@ -70,7 +74,11 @@ class MemoryPartition:
         return offset
 
     def decide(self, now_ms: int, now_s: float) -> list[CommittedDecision]:
-        """Decide all waiting events in one transaction. Returns the decisions."""
+        """Decide all pending events in one transaction, and return the new decisions.
+
+        `now_ms` is the broker time, and `now_s` the event loop time.
+        """
+        # No records are in flight, so the timestamp merge need not wait for any input topic.
         for number in range(len(INPUT_TOPICS)):
             self._task.merge.reached_end(number)
         while self._task.decide(_LIMIT, now_ms, self.log):
@@ -95,18 +103,16 @@ class MemoryPartition:
 
     @property
     def records(self) -> Iterable[CallRecord]:
-        """The current call records."""
         return (record for key, record in self._records.items() if not is_ledger_key(key))
 
     @property
     def next_due_s(self) -> float | None:
-        """When the watchdog may have the next timeout, on the loop's clock."""
+        """The earliest event loop time at which a watchdog timeout may be due."""
         if self._watchdog is None:
             return None
         return self._watchdog.next_due_s
 
     def watchdog_timeouts(self, now_s: float, now_ms: int) -> list[Timeout]:
-        """The watchdog's timeouts that are due now."""
         if self._watchdog is None:
             return []
         due = self._watchdog.due(now_s, self._task.stream_time_ms)

@@ -1,8 +1,9 @@
-"""Fixtures for pytest: `pytest_plugins = ["epochfence.testing.plugin"]` in your conftest.py.
+"""Pytest fixtures. Enable them with `pytest_plugins = ["epochfence.testing.plugin"]` in your conftest.py.
 
-Only `epochfence_cluster` needs another program: a container engine, and `epochfence[testing]`. With
-`EPOCHFENCE_TEST_CLUSTER=local` it needs Java 17 and Maven instead, and with `given` a cluster at
-`EPOCHFENCE_BOOTSTRAP_SERVERS`.
+Only `epochfence_cluster` has external requirements, which depend on `EPOCHFENCE_TEST_CLUSTER`:
+- `container` (default): a container engine and `epochfence[testing]`.
+- `local`: Java 17 and Maven.
+- `given`: an existing cluster at `EPOCHFENCE_BOOTSTRAP_SERVERS`.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -21,13 +22,13 @@ from epochfence.testing.real_cluster import RealCluster, real_cluster
 
 @pytest.fixture
 def memory_cluster() -> MemoryCluster:
-    """A cluster in memory with a processor, new for each test. Use it with `epochfence.testing.run`."""
+    """A fresh in-memory cluster with a processor. Use it with `epochfence.testing.run`."""
     return MemoryCluster()
 
 
 @pytest.fixture
 def memory_fence() -> Iterator[Callable[..., MemoryFence]]:
-    """`MemoryFence.start`. A fence that the test leaves open is closed after it."""
+    """A factory with the arguments of `MemoryFence.start`. Its fences are closed at teardown."""
     with ExitStack() as stack:
 
         def start(tools: Iterable[object], **options: Any) -> MemoryFence:
@@ -45,7 +46,7 @@ def unfenced_tools() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def epochfence_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    """A real broker with topics and a real processor for the whole session. Each test needs call_ids of its own."""
+    """A real broker, topics and processor shared by the whole session. Tests must use distinct call ids."""
     with provide(tmp_path_factory.mktemp("epochfence-broker")) as cluster:
         settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=unique_prefix())
         with real_cluster(settings, cluster.bootstrap_servers) as real:

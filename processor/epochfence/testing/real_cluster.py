@@ -1,4 +1,4 @@
-"""Topics and a processor on a real broker, for tests of planners, gateways and compensators."""
+"""Temporary topics and a processor subprocess on a real Kafka broker, for the `epochfence_cluster` fixture."""
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -15,9 +15,9 @@ from epochfence.settings import Settings
 
 @dataclass(frozen=True)
 class RealCluster:
-    """Topics with a prefix of their own, and a processor that decides their events.
+    """Uniquely prefixed topics, and a running processor that decides their events.
 
-    `settings` have the cluster and the prefix, for programs that a test starts.
+    `settings` holds the address and the prefix, for any programs that the test starts.
 
     Example:
 
@@ -40,9 +40,9 @@ class RealCluster:
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[KafkaConnection]:
-        """A connection for clients, closed at the end.
+        """Open a client connection for the duration of the block.
 
-        If the processor has ended, this raises its error, because no decision would come.
+        Raises the processor's error if it has exited, since clients would wait in vain for decisions.
         """
         self._processor.raise_if_gone()
         async with connect(self.settings) as connection:
@@ -50,16 +50,16 @@ class RealCluster:
             yield connection
 
     def prove(self) -> Proof:
-        """The result of `epochfence audit verify` for all decisions so far. A test can assert `proof.holds`.
+        """Verify all decisions so far, like `epochfence audit verify`. Assert `.holds` on the result.
 
-        Raises ClusterError if the cluster does not answer.
+        Raises ClusterError if the cluster is unreachable.
         """
         return prove(ClusterArchive(self.settings, self.bootstrap_servers), at_rest=False)
 
 
 @contextmanager
 def real_cluster(settings: Settings, bootstrap_servers: str) -> Iterator[RealCluster]:
-    """Create the topics and start `epochfence run` in a process of its own. At the end both are removed.
+    """Create the topics and start `epochfence run` as a subprocess. Stop it and delete the topics on exit.
 
     Raises UsageError, ClusterError or the processor's error if it does not become ready.
     """

@@ -1,11 +1,12 @@
-"""Checks the events that your adapter may send, in any order, against the fold.
+"""Builds event sequences by hand and checks them against the processor's decision logic.
 
-    story = Trace("refund").call("7", tool="refund").timeout().success(epoch=1).compensated(epoch=2)
-    assert story.fenced.holds
-    assert not story.check("no-fence").holds
+    trace = Trace("refund").call("7", tool="refund").timeout().success(epoch=1).compensated(epoch=2)
+    assert trace.fenced.holds
+    assert not trace.check("no-fence").holds
 
-A trace has the same events as a file for `epochfence simulate --trace-file`. It can be written to such a file and read
-from one.
+Use it to test the orderings that your integration can produce. An epoch is a per-call counter: above, the timeout
+starts epoch 2, so the late result of epoch 1 is stale. Traces use the file format of `epochfence simulate
+--trace-file`.
 """
 
 import json
@@ -33,22 +34,22 @@ class Checked:
 
     @property
     def holds(self) -> bool:
-        """Whether every property holds: `PROPERTY OK`."""
+        """Whether every safety property holds. The command prints this as `PROPERTY OK`."""
         return not self.run.failures
 
     @property
     def failures(self) -> tuple[str, ...]:
-        """The broken properties, in a sentence each."""
+        """A description of each violated property."""
         return tuple(map(str, self.run.failures))
 
     @property
     def decisions(self) -> tuple[Decision, ...]:
-        """The decision for each line."""
+        """One decision per event of the trace."""
         return self.run.decisions
 
     @property
     def last_writer_is_broken(self) -> bool:
-        """Whether a planner without epochs made a ghost write."""
+        """Whether a naive last-writer-wins planner would make a ghost write: an effect that outlives its undo."""
         return self.run.naive_broken
 
     def __str__(self) -> str:
@@ -57,10 +58,11 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """The events of one or more calls, in the order of arrival. Each method returns a longer trace.
+    """An immutable sequence of events in arrival order. Each builder method returns an extended copy.
 
-    Without `call_id` an event belongs to the newest `call`. Without `execution_id` each answer has an execution of its
-    own; give the same id twice for a repeated delivery. Raises UsageError for values that no event can have.
+    `call_id` defaults to the most recent `call`. `epoch` is the epoch in which the tool or undo was dispatched; None
+    simulates a client that omits it. `execution_id` is unique by default; pass the same one twice to simulate a
+    redelivery. Invalid field values raise UsageError.
 
     Example:
 
@@ -73,9 +75,7 @@ class Trace:
 
     name: str
     lines: tuple[bytes, ...] = ()
-    """Without line feeds."""
-
-    # ---- the planner --------------------------------------------------------------------------------------------
+    """One JSON event per item, without a trailing newline."""
 
     def call(
         self,
@@ -89,16 +89,14 @@ class Trace:
         orphans: Orphans = Orphans.REPORT,
         max_epochs: int = 8,
     ) -> "Trace":
-        """A ToolCall: it opens epoch 1."""
+        """Add a ToolCall, which opens epoch 1."""
         more = {"tool": tool, "arguments": _body(arguments), "timeout_ms": timeout_ms}
         more |= {"idempotency_key": idempotency_key, "policy": policy, "orphans": orphans, "max_epochs": max_epochs}
         return self._said("tool_call", call_id, more)
 
     def timeout(self, epoch: int | None = 1, *, cause: Cause = Cause.DEADLINE, call_id: str | None = None) -> "Trace":
-        """A request to end an epoch."""
+        """Add a Timeout, which requests the end of `epoch`."""
         return self._said("timeout", call_id, {"epoch": epoch, "cause": cause})
-
-    # ---- the tool gateway; `epoch` is the dispatch's, None for one that forgot it ---------------------------------
 
     def success(
         self,
@@ -108,7 +106,7 @@ class Trace:
         execution_id: str | None = None,
         call_id: str | None = None,
     ) -> "Trace":
-        """The tool has succeeded."""
+        """Add a successful tool result."""
         return self._answered("result", Outcome.SUCCESS, epoch, payload, execution_id, call_id)
 
     def failure(
@@ -119,7 +117,7 @@ class Trace:
         execution_id: str | None = None,
         call_id: str | None = None,
     ) -> "Trace":
-        """The tool has had no effect and will have none."""
+        """Add a definite failure: the tool had no effect and never will."""
         return self._answered("result", Outcome.FAILURE, epoch, payload, execution_id, call_id)
 
     def unknown(
@@ -130,27 +128,24 @@ class Trace:
         execution_id: str | None = None,
         call_id: str | None = None,
     ) -> "Trace":
-        """The tool may have had an effect."""
+        """Add an ambiguous result: the tool may have had an effect."""
         return self._answered("result", Outcome.UNKNOWN, epoch, payload, execution_id, call_id)
 
-    # ---- the compensator ----------------------------------------------------------------------------------------
-
     def compensated(self, epoch: int | None, *, execution_id: str | None = None, call_id: str | None = None) -> "Trace":
-        """The effect is absent."""
+        """Add a successful compensation: the effect no longer exists."""
         return self._answered("compensation", Outcome.OK, epoch, None, execution_id, call_id)
 
     def compensation_failed(
         self, epoch: int | None, *, execution_id: str | None = None, call_id: str | None = None
     ) -> "Trace":
-        """The effect may still exist, so the compensation must be repeated."""
+        """Add a failed compensation: the effect may still exist, so the undo must be retried."""
         return self._answered("compensation", Outcome.FAILED, epoch, None, execution_id, call_id)
 
-    # ---- the whole trace ------------------------------------------------------------------------------------------
-
     def check(self, control: Control | str | None = None, parameters: Parameters | None = None) -> Checked:
-        """Run `epochfence simulate` on the trace. A control adds one deliberate fault.
+        """Run `epochfence simulate` on the trace.
 
-        Raises UsageError if no control has this name.
+        `control` selects a negative control: a deliberate defect such as "no-fence". Raises UsageError for an unknown
+        name.
         """
         if isinstance(control, str):
             control = control_named(control)
@@ -158,28 +153,28 @@ class Trace:
 
     @property
     def fenced(self) -> Checked:
-        """The result with the fence, as in production."""
+        """The result of `check()` with production behavior."""
         return self.check()
 
     def to_jsonl(self) -> bytes:
-        """The trace as JSON Lines, for `fold` and for `simulate --trace-file`."""
+        """Serialize the trace as JSON Lines, for `epochfence fold` and `epochfence simulate --trace-file`."""
         return b"".join(line + b"\n" for line in self.lines)
 
     @classmethod
     def from_jsonl(cls, name: str, text: bytes, *, allow_undecodable: bool = False) -> "Trace":
-        """A trace from JSON Lines. Raises UsageError for a line that is no event.
+        """Parse a trace from JSON Lines.
 
-        `allow_undecodable` keeps such a line. It is decided UNDECODABLE.
+        An invalid line raises UsageError. With `allow_undecodable` it is retained and decided as UNDECODABLE.
         """
         return cls(name, from_chunks(name, [text], allow_undecodable=allow_undecodable).lines)
 
     @classmethod
     def read(cls, path: Path, *, allow_undecodable: bool = False) -> "Trace":
-        """A trace from a file: see `from_jsonl`. Raises OSError too."""
+        """Read a trace from a file, like `from_jsonl`. May also raise OSError."""
         return cls.from_jsonl(path.name, path.read_bytes(), allow_undecodable=allow_undecodable)
 
     def write(self, path: Path) -> None:
-        """Write it to a file. Raises OSError."""
+        """Write the trace to a file as JSON Lines. May raise OSError."""
         path.write_bytes(self.to_jsonl())
 
     def _answered(
@@ -200,8 +195,9 @@ class Trace:
         if call_id is None:
             call_id = self._newest_call_id()
         must_be(str, call_id=call_id)
-        # No field has a list as its value. The code below refuses values that JSON does not have, by their names.
         said = {"type": kind, "call_id": call_id, **more}
+        # Unserializable values become [], which is invalid for every field. The parser below then raises an error that
+        # names the field.
         line = json.dumps(said, ensure_ascii=False, default=lambda value: []).encode()
         try:
             read_event(line, len(self.lines))

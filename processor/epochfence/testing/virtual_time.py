@@ -1,12 +1,11 @@
-"""An event loop with virtual time: if all tasks wait, the clock jumps to the next timer.
+"""An event loop with virtual time: when all tasks are waiting, the clock jumps to the next timer.
 
-So a test of a call with a deadline of a day takes a millisecond, and has the same order each time. Real work cannot be
-skipped, so the clock follows these rules:
-
-1. While a job runs in an executor, as a plain tool does, the clock runs at real speed.
-2. It also does while a socket is open or another thread is busy. These may never end, so after five seconds without
-   an event the clock jumps again, with a warning.
-3. Code that blocks the loop itself takes no virtual time. If a timer would have expired meanwhile, there is a warning.
+A test with a one-day deadline thus finishes in a millisecond, in a deterministic order. Real work cannot be skipped, so
+there are three exceptions:
+1. While an executor job such as a sync tool is running, the clock runs at real speed.
+2. The same applies while a socket is open or another thread is busy. Since these may never finish, the clock resumes
+   jumping, with a warning, after five seconds without I/O events.
+3. Code that blocks the loop takes no virtual time. A warning is issued if a timer would have expired meanwhile.
 """
 
 import asyncio
@@ -26,9 +25,9 @@ from epochfence.testing.busy_threads import BusyThreads
 Value = TypeVar("Value")
 
 _TICK_S = 0.02
-"""Real time reaches the clock in steps of at least this size, so that quick jobs leave a test's times exact."""
+"""Real time is added to the clock in steps of at least this size, so quick jobs do not disturb exact timings."""
 _CLIENT_JOB_S = 1.0
-"""A job of the clients, such as a write to a journal, takes no virtual time if it ends within this time."""
+"""A job of epochfence's own clients, such as a journal write, takes no virtual time if it finishes this quickly."""
 _SILENCE_S = 5.0
 _BLOCKED_S = 0.5
 _BLOCKED_CPU_SHARE = 0.02
@@ -36,11 +35,11 @@ _THREAD_POLL_S = 0.002
 
 
 class NothingWillComeError(RuntimeError):
-    """All tasks wait for something that will never happen. The test, or the tested program, hangs."""
+    """The test is deadlocked: every task is waiting for something that will never happen."""
 
 
 class VirtualClockWarning(RuntimeWarning):
-    """The test may end differently under the real clock, because it does real work that the virtual clock skips."""
+    """The virtual clock skipped real work, so the test may behave differently in real time."""
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
@@ -52,7 +51,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         self._client_jobs: set[object] = set()
         self._pacer = _PacingSelector(self)
         super().__init__(self._pacer)
-        self._pacer.ignore_open_sockets()  # the loop's own
+        # The only socket so far is asyncio's self-pipe.
+        self._pacer.ignore_open_sockets()
 
     def time(self) -> float:
         """The loop's virtual time in seconds."""
@@ -66,12 +66,12 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     @property
     def waits_for_threads(self) -> bool:
-        """Whether a thread is still working."""
+        """Whether an executor job or an `at_real_speed` block is in progress."""
         return bool(self._jobs or self._client_jobs)
 
     @contextmanager
     def at_real_speed(self) -> Iterator[None]:
-        """In this block the clock does not jump."""
+        """Run the clock at real speed for the duration of the block."""
         job = object()
         self._jobs.add(job)
         try:
@@ -80,11 +80,11 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             self._jobs.discard(job)
 
     def timers(self) -> list[asyncio.TimerHandle]:
-        """The timers that have not expired."""
+        """Return the pending timers."""
         return [timer for timer in vars(self)["_scheduled"] if not timer.cancelled()]
 
     def abort(self, error: Exception) -> None:
-        """End the test: the function that runs this loop raises `error`."""
+        """Abort the test by raising `error` from the call that runs this loop."""
         self._pacer.error = error
 
     def run_in_executor(  # type: ignore[override]
@@ -98,13 +98,13 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return future
 
     async def shutdown_default_executor(self, *args: Any) -> None:
-        """End the default executor. This waits for a thread of its own."""
+        """Shut down the default executor at real speed, because asyncio waits for a helper thread to do it."""
         with self.at_real_speed():
             await super().shutdown_default_executor(*args)
 
 
 class _PacingSelector(selectors.DefaultSelector):
-    """Moves the loop's clock by the rules of this module, each time that the loop would wait."""
+    """A selector that advances the virtual clock whenever the loop would block."""
 
     def __init__(self, loop: VirtualTimeLoop) -> None:
         super().__init__()
@@ -113,7 +113,7 @@ class _PacingSelector(selectors.DefaultSelector):
         self._threads = BusyThreads()
         self._ignored_sockets: dict[int, selectors.SelectorKey] = {}
         self._unbooked_s = 0.0
-        """Real time that is not on the clock yet."""
+        """Elapsed real time not yet added to the virtual clock."""
         self._silent_s = 0.0
         """Real time that the loop has waited since the last event."""
         self._resumed_s = math.inf
@@ -143,7 +143,8 @@ class _PacingSelector(selectors.DefaultSelector):
             return self._wait(until_timer_s)
         if self._loop.waits_for_threads:
             return self._wait_for_client_job(until_timer_s)
-        # Threads come before events: a thread reports its result before it becomes idle.
+        # Check threads before polling for events. A thread posts its result before it becomes idle, so this order
+        # cannot miss both.
         threads = self._threads.find()
         if threads or self._has_open_socket():
             if self._silent_s < _SILENCE_S:
@@ -159,7 +160,7 @@ class _PacingSelector(selectors.DefaultSelector):
         return []
 
     def _wait(self, until_timer_s: float, longest_s: float = _SILENCE_S) -> list[Any]:
-        """Wait for an event in real time, and move the clock along. It stops at each timer, to keep their order."""
+        """Wait for I/O and add the elapsed time to the clock, but never past the next timer, to preserve order."""
         began_s = time.monotonic()
         events = super().select(min(until_timer_s - self._unbooked_s, longest_s))
         waited_s = time.monotonic() - began_s
@@ -190,7 +191,7 @@ class _PacingSelector(selectors.DefaultSelector):
         _warn(f"{what} has been silent for {_SILENCE_S:g} s, and the virtual clock no longer waits for it")
 
     def _warn_if_blocked(self) -> None:
-        """Computing, such as a slow import, is no reason for a warning. Sleeping and blocking I/O are."""
+        """Warn if sleeping or blocking I/O stalled the loop past a timer. CPU work, such as an import, is ignored."""
         blocked_s = time.monotonic() - self._resumed_s
         self._resumed_s = math.inf
         if blocked_s < _BLOCKED_S or time.thread_time() - self._resumed_cpu_s > blocked_s * _BLOCKED_CPU_SHARE:

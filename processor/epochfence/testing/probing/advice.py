@@ -1,4 +1,10 @@
-"""The usual fix for each finding of a probe."""
+"""The advice printed in the report of `probe`, which tests a user's tool and undo against a backend.
+
+`FIX_BY_CHECK` has the default advice for each failed check. A `*_FIX` replaces it when the cause is more specific, and
+a `*_HINT` is appended to it. A `*_NOTE` is an observation that does not fail a check.
+In the texts, `observe`, `reset=`, `limit=` and `network=` are arguments of `probe`; most other options belong to
+`@fenced`. "Answer" is the tool's result, and `settle` is how long after its timeout a request can still land.
+"""
 
 from epochfence.stories.probe_report import ProbeCheck
 

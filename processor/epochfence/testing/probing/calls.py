@@ -1,4 +1,9 @@
-"""One call of a probe. Its undo and its lookup get only what the log would have, through the fence's own code."""
+"""Simulates one fenced call for the probe, without a log or a processor.
+
+Scenarios run a `ProbedCall`'s attempts, undo and lookup (the user's search for the call's effect) in any order.
+Arguments and results pass through the fence's real serialization, so the undo and the lookup see only what they would
+get from the log. A refusal is a failure that the tool declares to have had no effect.
+"""
 
 import asyncio
 import inspect
@@ -31,21 +36,22 @@ from epochfence.testing.probing.workers import call_detached
 
 
 class ProbedCall(StandIn):
-    """A call with its stored values. While its function runs, it stands in for the fence of its inner calls.
+    """A call and its serialized values. It also acts as the fence for nested calls that its function makes.
 
-    `keyed`: the inner calls with a key that stand, by call_id. All calls of a scenario share it.
+    `keyed_calls` is shared by all calls of a scenario. It holds the nested calls that have a deduplication key and have
+    not been undone, by call id.
     """
 
     def __init__(self, given: Given, keyed: "dict[str, ProbedCall]") -> None:
         self.tool = given.tool
         self.answer: bytes | None = None
-        """The stored answer of the newest try that has succeeded."""
+        """The serialized result of the latest successful attempt."""
         self.returned: Any = None
         self.error: Exception | None = None
         self.is_refused = False
-        """Whether the tool's options say that its newest try had no effect."""
+        """Whether the tool declares that the latest attempt had no effect."""
         self.traffic: Traffic | None = None
-        """Gets the network exchanges of the next try. An inner call has none: the fence recovers it separately."""
+        """Records the next attempt's network exchanges. None for nested calls, which are recovered separately."""
         self._given = given
         self._keyed = keyed
         self._key_id = ""
@@ -63,17 +69,16 @@ class ProbedCall(StandIn):
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether the newest try has returned an answer that is no refusal."""
+        """Whether the latest attempt returned a result other than a refusal."""
         return self.answer is not None and self.error is None and not self.is_refused
 
     @property
     def has_inner_calls(self) -> bool:
-        """Whether the function has called a fenced tool."""
         return bool(self._inner)
 
     @property
     def may_be_retried(self) -> bool:
-        """Whether the fence would begin another try after the newest one, if that cannot double the effect."""
+        """Whether the fence would retry the latest attempt, provided that a retry cannot duplicate the effect."""
         attempts = self._running.attempt
         verdict = verdict_of(
             self.error,
@@ -84,7 +89,7 @@ class ProbedCall(StandIn):
         return verdict is AttemptVerdict.IN_DOUBT and self._core.finishes and self._core.has_attempt_after(attempts)
 
     async def open(self) -> None:
-        """Do what the fence does before a tool starts."""
+        """Run the tool's `resource`, `labels` and `before` callbacks, as the fence does before the first attempt."""
         tool = self.tool
         values = self._given.values
         if tool.resource is not None:
@@ -96,12 +101,12 @@ class ProbedCall(StandIn):
             self._before = as_bytes(stored_before(tool, await call_detached(tool.before, values)))
 
     async def attempt(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
-        """Start a coroutine function once."""
+        """Run one attempt of an async tool."""
         with self._trying():
             self.returned = await run_to_end(self.tool.function(*args, **named))
 
     def attempt_blocking(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
-        """Start a plain function once. Work that it returns is awaited in the probe's event loop."""
+        """Run one attempt of a sync tool. If it returns an awaitable, await that on the probe's event loop."""
         with self._trying():
             self.returned = self.tool.function(*args, **named)
             self._was_awaitable = inspect.isawaitable(self.returned)
@@ -117,7 +122,7 @@ class ProbedCall(StandIn):
 
     @contextmanager
     def _trying(self) -> Iterator[None]:
-        """Around one start of the function, whose value the block assigns to `returned`. Keeps its error."""
+        """Set up an attempt and record its outcome. The block sets `return_value`; exceptions go to `error`."""
         deadline_s = self._loop.time() + self.tool.timeout_ms / 1000
         self._running = replace(self._running, attempt=self._running.attempt + 1, deadline_s=deadline_s)
         self._replayable = [inner for inner in self._inner if inner.has_succeeded]
@@ -132,14 +137,14 @@ class ProbedCall(StandIn):
             self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.returned))
             if not self.is_refused:
                 _, self.answer = stored_answer(self.tool.forms["return"], self.returned)
-        except Exception as error:  # noqa: BLE001 - the scenario judges it
+        except Exception as error:  # noqa: BLE001 - the scenario inspects it
             self.error = error
             self.is_refused = self.tool.declared_errors.covers(error)
 
-    # ---- undo and lookup --------------------------------------------------------------------------------------------
+    # ---- Undo and lookup ---------------------------------------------------------------------------------------------
 
     async def look_up(self) -> bytes | None:
-        """The stored form of the answer that `lookup` finds."""
+        """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
         assert self._core.lookup is not None
         try:
             return await self._core.lookup(self._effect(None))
@@ -147,7 +152,7 @@ class ProbedCall(StandIn):
             return None
 
     async def undo(self, *, with_answer: bool) -> None:
-        """Run the undo once, as the fence does: after those of the inner calls, and with what `lookup` finds."""
+        """Undo the nested calls and then this one. Like the fence, fall back to the lookup if there is no result."""
         await self.undo_inner_calls(with_answer=with_answer)
         if self._core.undo is None:
             raise PersonNeeded(f"the inner call {self.tool.name} has no undo")
@@ -160,7 +165,7 @@ class ProbedCall(StandIn):
         self._keyed.pop(self._key_id, None)
 
     async def undo_inner_calls(self, *, with_answer: bool) -> None:
-        """Undo the inner calls that may have an effect, newest first."""
+        """Undo the nested calls that may have had an effect, newest first."""
         for inner in reversed(self._inner):
             if inner.is_refused:
                 await inner.undo_inner_calls(with_answer=with_answer)
@@ -184,10 +189,10 @@ class ProbedCall(StandIn):
         )
         return Effect(call.call_id, self._given.body, key, answer, self._before, self._labels, is_last=True, run=run)
 
-    # ---- inner calls ------------------------------------------------------------------------------------------------
+    # ---- Nested calls ------------------------------------------------------------------------------------------------
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Make an inner call of a coroutine function."""
+        """Make a nested call to an async tool."""
         opening = asyncio.run_coroutine_threadsafe(self._open_inner(_given(tool, args, named)), self._loop)
         inner = await asyncio.wrap_future(opening)
         if not inner.has_succeeded:
@@ -195,7 +200,7 @@ class ProbedCall(StandIn):
         return inner._result()
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Make an inner call of a plain function."""
+        """Make a nested call to a sync tool."""
         if self.is_in_own_loop and tool.wraps_coroutine_function:
             return self.call_function(tool, args, named)
         if self.is_in_own_loop:
@@ -208,7 +213,7 @@ class ProbedCall(StandIn):
         return inner._result()
 
     async def _open_inner(self, given: Given) -> "ProbedCall":
-        """A new inner call, or the one whose answer the fence would repeat."""
+        """Create a nested call, or reuse a successful one from a previous attempt or with the same key."""
         for earlier in self._replayable:
             if earlier.tool is given.tool and earlier._given.what == given.what:
                 self._replayable.remove(earlier)
@@ -231,7 +236,7 @@ class ProbedCall(StandIn):
 
 
 def _detached(tool: FencedTool) -> FencedTool:
-    """A copy of the tool whose undo and lookup can be abandoned if they hang."""
+    """Return a copy of the tool whose undo and lookup can be abandoned if they hang."""
     undo = None if tool.undo is None else partial(call_detached, tool.undo)
     lookup = None if tool.lookup is None else partial(call_detached, tool.lookup)
     return replace(tool, undo=undo, lookup=lookup)
@@ -243,15 +248,15 @@ def _given(tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Gi
     return Given(tool, arguments, tool.name, owner=owner)
 
 
-# ---- the way to the function ----------------------------------------------------------------------------------------
+# ---- Intercepting the framework's call to the tool function ----------------------------------------------------------
 
 
 class _Intercepted(BaseException):
-    """Leaves the framework, past its retries and its handling of errors."""
+    """Unwinds the framework's stack. As a BaseException it bypasses the framework's retries and error handlers."""
 
 
 class _Interceptor(StandIn):
-    """Gets the arguments of the probed function, and runs it if there is a `call`."""
+    """Captures the arguments passed to the tool function, and runs an attempt of `call` if one is given."""
 
     def __init__(self, call: ProbedCall | None) -> None:
         self.given: Given | None = None
@@ -281,7 +286,10 @@ def _answer_of(call: ProbedCall) -> Any:
 
 
 async def reach_function(invoker: Invoker, arguments: Arguments, call: ProbedCall | None) -> Given:
-    """Invoke the tool, and return the arguments that reach its function. That runs only as a try of `call`."""
+    """Invoke the tool through its framework, and return the converted arguments that its function receives.
+
+    The function runs as an attempt of `call`, or not at all if `call` is None.
+    """
     interceptor = _Interceptor(call)
     answer = None
     try:

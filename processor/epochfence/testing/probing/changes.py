@@ -1,6 +1,8 @@
-"""Compares the effects of different calls, although each has its own generated ids and times.
+"""Decides whether a call changed the backend exactly once, despite generated ids and timestamps.
 
-Only what all healthy calls have in common is expected of another call.
+The probe compares the state change of a call under a network fault with baselines: the changes made by fault-free
+calls. Only what all baselines have in common is required. For example, if each baseline adds one booking and lowers
+`free_seats` by 1, a call that adds two bookings or lowers it by 2 does not match.
 """
 
 import re
@@ -18,26 +20,26 @@ _Path = tuple[object, ...]
 
 
 class Change(NamedTuple):
-    """The difference between two states, each taken as a bag of plain values."""
+    """The difference between two backend states, each flattened to a multiset of strings."""
 
     added: Counter[str]
     growth: int
-    """Of the number of values: a second record shows here."""
+    """The change in the number of values. Detects a duplicate record."""
     amount: Decimal
-    """The growth of the sum of all numbers: a second increment shows here."""
+    """The change in the sum of all numbers. Detects a duplicate increment."""
     steps: frozenset[tuple[_Path, Decimal]]
-    """The change of each number that has kept its place. In the sum, the numbers of a new record can hide it."""
+    """(path, delta) for each number changed in place. In `sum_delta`, a new record's numbers can mask these."""
 
     @classmethod
     def between(cls, before: Any, after: Any) -> "Change":
-        """The change from one result of `observe` to another."""
+        """Compute the change between two results of the user's `observe` function."""
         old = Counter(_values_in(before))
         new = Counter(_values_in(after))
         amount = round(_sum_of(new) - _sum_of(old), 6)
         return cls(new - old, new.total() - old.total(), amount, frozenset(_list_steps(before, after)))
 
     def is_like(self, healthy: "Sequence[Change]") -> bool:
-        """Whether this change has all that the changes of the healthy calls share."""
+        """Return whether this change has every property that the baselines agree on."""
         growths = {change.growth for change in healthy}
         amounts = {change.amount for change in healthy}
         has_growth = len(growths) > 1 or self.growth in growths
@@ -48,12 +50,12 @@ class Change(NamedTuple):
 
 
 def can_compare_amounts(healthy: Sequence[Change]) -> bool:
-    """False if numbers such as serial ids differ between healthy calls. They may hide a second increment."""
+    """Return False if numbers such as serial ids vary between baselines, which can mask a duplicate increment."""
     return len({change.amount for change in healthy}) <= 1
 
 
 def _list_steps(before: Any, after: Any, path: _Path = ()) -> Iterator[tuple[_Path, Decimal]]:
-    """A place is a key, or a position in a sequence or an object whose size has not changed."""
+    """Yield (path, delta) for changed numbers. Match mappings by key, and other equal-sized containers by index."""
     if len(path) >= _DEEPEST or isinstance(before, Set | bytes | bytearray):
         return
     if isinstance(before, Mapping) and isinstance(after, Mapping):
@@ -87,7 +89,7 @@ def _values_in(state: Any, depth: int = 0) -> Iterator[str]:
 
 
 def _parts_of(state: Any) -> list[Any] | None:
-    """None for a plain value."""
+    """Return the items or fields of a container, or None for a scalar."""
     if isinstance(state, str):
         return None
     if isinstance(state, Mapping):

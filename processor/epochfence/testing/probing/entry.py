@@ -1,4 +1,8 @@
-"""`probe` and `probe_blocking`: choose the scenarios for a tool, play them in turn, and clean up."""
+"""The entry points `probe` and `probe_blocking`, which test a tool's undo and lookup against a test backend.
+
+They skip the checks that do not apply to the tool, run each scenario (a lost request, a late result and so on), and
+restore the backend in between. A check that already has a result ignores `add_skip`.
+"""
 
 import asyncio
 import math
@@ -40,11 +44,11 @@ async def probe(
 ) -> ProbeReport:
     """Check a tool's `undo`, `lookup`, `idempotent` and `settle`. **This makes real writes: use a test backend.**
 
-    - `tool`: a fenced function, method or tool object. `arguments`: by name, for a call that succeeds.
-    - `observe`: returns the effects that are in force, as a value that `==` compares. Plain or async.
+    - `tool`: a fenced function, method or tool object. `arguments`: keyword arguments for a successful call.
+    - `observe`: returns the backend's active effects as a value comparable with `==`. May be sync or async.
     - `reset`: restores the backend, before each scenario and at the end. Without it, the tool's undo cleans up.
-    - `refused`: arguments that replace some of `arguments`, so that the backend refuses the call.
-    - `other`: for a tool with `key`, arguments that replace some of `arguments`, so that the call has another key.
+    - `refused`: overrides for `arguments` that make the backend reject the call.
+    - `other`: for a tool with `key`, overrides for `arguments` that produce a different key.
     - `context`: for a tool object: LangChain's config, OpenAI's context, Pydantic AI's deps, or ADK's session state.
     - `limit`: seconds after which a function counts as hanging. Default: `timeout + settle`, and at least 5.
     - `network`: whether to fail each network exchange of the tool in turn. That takes up to six calls for each.
@@ -99,7 +103,7 @@ def probe_blocking(
     limit: float | None = None,
     network: bool = True,
 ) -> ProbeReport:
-    """`probe` for a test without an event loop. It takes async tools too, and makes real writes."""
+    """Run `probe` from synchronous code. Also accepts async tools. **This makes real writes.**"""
     if running_loop() is not None:
         raise MisplacedError("probe_blocking would block this event loop: write `await probe(…)`")
     probing = probe(
@@ -170,7 +174,7 @@ async def _run(session: ProbeSession) -> None:
 
 
 def _require_fence_opens(tool: FencedTool) -> None:
-    """Make the checks of `Fence.open`."""
+    """Validate the tool as `Fence.open` would."""
     try:
         declared_tools([cast(Any, SimpleNamespace(__fenced__=tool))])
         with_earlier_names(tool, "")
@@ -179,7 +183,7 @@ def _require_fence_opens(tool: FencedTool) -> None:
 
 
 async def _play_scenarios(session: ProbeSession) -> str:
-    """Returns why the checks that have no result were not run."""
+    """Run the applicable scenarios, and return the skip reason for any check left without a result."""
     for check, play, needs in SCENARIOS:
         if check in session.results.skipped or session.has_failed(
             ProbeCheck.FENCE_OPENS, ProbeCheck.EFFECT, check, *needs

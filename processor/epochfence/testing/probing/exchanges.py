@@ -1,7 +1,8 @@
-"""The network exchanges of one attempt, and the fault that is played at one of them.
+"""Tracks the network exchanges of one tool attempt, and decides when the probe injects a fault.
 
-An *exchange* is what the tool sends on a connection, and the first bytes that it then reads there. An answer is lost
-only when it has begun to arrive, so the server has had the whole request. `sockets` reports the sends and reads.
+An *exchange* is a request sent on a connection plus the first bytes of its response. A response is dropped only once it
+starts to arrive, so the server has received the whole request. This module does no I/O: the patches in `sockets` report
+each send and read to `Traffic`, and act on what it returns.
 """
 
 import re
@@ -14,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 _LONGEST_OUTAGE_S = 10.0
 _MOST_REFUSALS = 300
-"""A server that is gone comes back at either limit, because a tool may retry for ever."""
+"""A simulated outage ends at either limit, because a tool may retry forever."""
 
 CLOSE_HEADER = b"Connection: close\r\n"
 _FINAL_STATUS_LINE = re.compile(rb"HTTP/1\.[01] [2-5]\d\d[^\r\n]*\r\n")
@@ -26,7 +27,7 @@ _TOKEN_IN_PATH = re.compile(r"(?<=/)[^/.]{20}[^/]*")
 
 
 class Fault(Enum):
-    """What happens at an exchange. The value is the text of a finding."""
+    """A fault to inject at an exchange. The value is a message template for the report."""
 
     ANSWER_LOST = "the answer to {} is lost"
     ANSWER_LOST_AND_SERVER_GONE = "the answer to {} is lost, and the server is gone"
@@ -35,7 +36,10 @@ class Fault(Enum):
 
 @dataclass
 class Exchange:
-    """`request` has a method and a path, or a command, and never a query, a header or a body."""
+    """One request and its response, numbered from 1.
+
+    `request` appears in the report, so it holds only a method and path or a command: no query, headers or body.
+    """
 
     number: int
     request: str
@@ -55,12 +59,12 @@ def _request_in(data: bytes) -> str:
 
 
 class Traffic:
-    """The exchanges of one attempt. A connection is a socket, or the TLS object above one.
+    """The exchanges of one attempt. A connection is a socket or an `ssl.SSLObject`.
 
-    - `fault` is played at the exchange with the number `at`.
-    - `spared`: connections that are neither counted nor broken.
-    - `ends_keep_alive`: each HTTP answer closes its connection, as those of a server that shuts down do. The client's
-      next request then needs a new connection, which can be refused.
+    - `fault` is injected at exchange number `fault_exchange`.
+    - `exempt` connections are neither counted nor broken.
+    - `disable_keep_alive` adds `Connection: close` to each HTTP response, like a server that is shutting down. The
+      client's next request then needs a new connection, which can be refused.
     """
 
     def __init__(
@@ -69,9 +73,9 @@ class Traffic:
         self.exchanges: list[Exchange] = []
         self.connections: WeakSet[object] = WeakSet()
         self.sessions: WeakKeyDictionary[object, str] = WeakKeyDictionary()
-        """The connections that speak neither HTTP/1 nor Redis, with their peers. Their clients may never reconnect."""
+        """The peer of each connection that is neither HTTP/1 nor Redis. Such clients may never reconnect."""
         self.played = ""
-        """The fault and its exchange, once it has happened."""
+        """A description of the fault for the report. Empty until it has been injected."""
         self.ends_keep_alive = ends_keep_alive
         self.fault = fault
         self._at = at
@@ -83,7 +87,7 @@ class Traffic:
         self._lock = threading.Lock()
 
     def admit(self) -> bool:
-        """Count an attempt to reach the server, and return whether it is there."""
+        """Return True if the server is reachable. During a simulated outage, count a refusal and return False."""
         if time.monotonic() >= self._gone_until_s or self._refusals >= _MOST_REFUSALS:
             return True
         self._refusals += 1
@@ -91,19 +95,20 @@ class Traffic:
         return False
 
     def shorten_sleep(self, seconds: float) -> float:
-        """The first sleep after a refusal is the client's backoff, and is skipped."""
+        """Return how long to really sleep. The first sleep after a refusal is assumed to be backoff, and skipped."""
         if not self._is_backing_off or seconds <= 0:
             return seconds
         self._is_backing_off = False
         return 0
 
     def record_send(self, connection: object, peer: str, data: bytes) -> bool:
-        """Record a send that begins with `data`. Returns False if the connection breaks instead."""
+        """Record a send that starts with `data`. Return False if the caller must break the connection instead."""
         with self._lock:
             if connection in self._waiting or connection in self._ignored:
                 return True
             if _TLS_RECORD.match(data) or data.startswith(b"CONNECT "):
-                self._ignored.add(connection)  # the TLS object above it shows the requests
+                # Encrypted or tunneled: the requests are recorded in plaintext at the TLS layer.
+                self._ignored.add(connection)
                 return True
             if not self.admit():
                 return False
@@ -115,15 +120,14 @@ class Traffic:
             return True
 
     def release(self, connection: object) -> None:
-        """Other code has sent on this connection, so the next answer may not be the tool's."""
+        """Drop the pending exchange: other code sent on this connection, so the response may not be the tool's."""
         self._waiting.pop(connection, None)
 
     def awaits_answer(self, connection: object) -> bool:
-        """Whether the next bytes on this connection answer the tool."""
         return connection in self._waiting
 
     def record_answer(self, connection: object, data: bytes) -> bytes | None:
-        """Record the first bytes of an answer. Returns what the client gets, or None if the connection breaks."""
+        """Record the start of a response. Return the bytes to deliver, or None to break the connection."""
         exchange = self._waiting.pop(connection, None)
         if exchange is None:
             return data

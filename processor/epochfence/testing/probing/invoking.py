@@ -1,4 +1,9 @@
-"""Starts a tool as its framework would, so that its fenced function gets validated and converted arguments."""
+"""Invokes a probed tool the way its agent framework would.
+
+The probe accepts framework tool objects as well as bare functions. Going through the framework ensures that the fenced
+function gets the same validated and converted arguments as in production. Frameworks are optional dependencies, so they
+are imported on use.
+"""
 
 import inspect
 import json
@@ -17,7 +22,7 @@ _NAME = "probe"
 
 
 class Invoker:
-    """Calls a fenced function, a method, or a framework's tool object. `context`: the framework's, or None."""
+    """Calls a fenced function, method or framework tool object. `context` is passed on to the framework."""
 
     def __init__(self, given: Any, context: Any) -> None:
         tool = tool_of(given) or tool_of(getattr(given, "__wrapped__", None))
@@ -32,7 +37,7 @@ class Invoker:
         self._driver = next((_DRIVERS[package] for package in packages if package in _DRIVERS), None)
 
     async def invoke(self, arguments: Arguments) -> Any:
-        """Make one call. A plain function runs outside of this event loop."""
+        """Call the tool once. A sync tool runs in another thread, so that it cannot block this event loop."""
         arguments = {name: value if name in self.tool.unlogged else _copied(value) for name, value in arguments.items()}
         if self._driver is None:
             parameters = signature_of(self._given).parameters.values()
@@ -46,7 +51,7 @@ class Invoker:
 
 
 def _copied(value: Any) -> Any:
-    """A tool may change its lists and dicts, and the next call must get equal ones."""
+    """Copy dicts, lists and sets recursively, so a tool that mutates its arguments cannot affect the next call."""
     if type(value) is dict:
         return {key: _copied(item) for key, item in value.items()}
     if type(value) in (list, set):
@@ -102,4 +107,4 @@ _DRIVERS: dict[str, Callable[[Any, str, Arguments, Any], Coroutine[Any, Any, Any
     "langchain_core": _langchain,
     "pydantic_ai": _pydantic_ai,
 }
-"""The top package of a tool object's base class -> the function that calls it."""
+"""Keyed by the top-level package that defines the tool object's class or one of its bases."""

@@ -1,7 +1,9 @@
-"""Fails each network exchange of a tool in turn, recovers as the fence would, and looks at the backend.
+"""The probe's `network-faults` check: inject each fault at each of a tool's request/response exchanges.
 
-The backend must agree with what the caller is told: one effect after a success, and none after a refusal or an undo.
-A call that the fence would escalate passes, because nobody is told anything wrong.
+After a fault it recovers as the fence would (lookup, retry or undo), and checks that the backend agrees with the
+outcome reported to the caller: exactly one effect after a success, and none after a refusal or an undo. Fault-free
+*baseline* calls show what one effect looks like. A call that the fence would escalate to an operator (`PersonNeeded`)
+passes, because no wrong outcome is reported.
 """
 
 import asyncio
@@ -22,12 +24,12 @@ from epochfence.testing.probing.session import CheckFailedError, ProbeSession
 from epochfence.testing.probing.states import contrasted
 
 _CONTROL_CALLS = 3
-"""Healthy calls that must confirm a difference. Two calls can share a timestamp or a random value by chance."""
+"""Extra baseline calls to run before reporting a mismatch. Two baselines can share a timestamp by chance."""
 _RETRIES = 2
 
 
 async def play_network_faults(probe: ProbeSession) -> None:
-    """Give the check `network-faults` its result. It ends at its first finding."""
+    """Run the check until its first failure, and record the result in the session."""
     check = ProbeCheck.NETWORK_FAULTS
     if not probe.has_seen_exchange:
         probe.results.add_skip(check, f"the tool made no exchange that the probe can break. {advice.NOT_REACHED}")
@@ -52,7 +54,7 @@ async def play_network_faults(probe: ProbeSession) -> None:
 
 
 def _without_repeated_polls(exchanges: list[Exchange]) -> list[Exchange]:
-    """Of equal GETs in a row, the first two and the last stand for all."""
+    """Reduce each run of identical GET requests to its first two and its last."""
     chosen = []
     for (request, _), equal in groupby(exchanges, lambda exchange: (exchange.request, exchange.peer)):
         run = list(equal)
@@ -71,14 +73,14 @@ class _NetworkFaults:
         self._healthy: list[Change] = []
         self._healthy_s: list[float] = []
         self._example: tuple[Any, Any] = (None, None)
-        """The states before and after the newest healthy call."""
+        """The (before, after) states, shown in the report as the expected change."""
         self._last_fault = ""
         self._began_s = 0.0
 
     async def play_all(self) -> None:
-        """A fault ends a kept-alive connection. A healthy call opens the next one, so the numbers stay the same."""
         first = await self._play_healthy()
         counted = await self._play_healthy()
+        # Do not break reused connections of stateful protocols: their clients may never reconnect.
         kept = first.connections & counted.connections
         for connection in kept & WeakSet(counted.sessions):
             self._spared.add(connection)
@@ -92,6 +94,8 @@ class _NetworkFaults:
         for fault in Fault:
             ends_keep_alive = fault is Fault.SERVER_GONE_AFTER_ANSWER
             for exchange in chosen:
+                # The previous fault closed the keep-alive connection. Reopen it with a baseline call, so that the
+                # exchange numbers match the reference.
                 if keeps_alive and self.played:
                     await self._play_healthy(ends_keep_alive=ends_keep_alive)
                 await self._play(Traffic(fault, exchange.number, spared=self._spared, ends_keep_alive=ends_keep_alive))
@@ -137,7 +141,7 @@ class _NetworkFaults:
         return traffic
 
     async def _wait_for_change(self) -> Any:
-        """The state after a success. The lag of a backend varies."""
+        """Poll until the backend shows a change, and return its state. Return the start state on timeout."""
         async for _ in self._probe.polls(self._probe.patience_s):
             state = await self._probe.observe()
             if state != self._probe.start:
@@ -148,12 +152,13 @@ class _NetworkFaults:
         call = await self._open_call()
         self._began_s = time.monotonic()
         await self._probe.send(call, traffic=traffic)
-        if not traffic.played:  # this call needed fewer exchanges, unless the tool has stopped working
+        # The call ended before the targeted exchange. A baseline call verifies that the tool still works.
+        if not traffic.played:
             await self._play_healthy()
             return
         self.played += 1
         self._last_fault = traffic.played
-        # The backend may go on with what a healthy call would have waited for.
+        # The backend may still be processing the interrupted request. Allow it 1.5 times a normal call's duration.
         await asyncio.sleep(self._began_s + 1.5 * min(self._healthy_s) - time.monotonic())
         try:
             await self._judge(call)
@@ -162,8 +167,6 @@ class _NetworkFaults:
                 return
             failure.problem = f"{traffic.played}: {failure.problem}"
             raise
-
-    # ---- what the fence would do ------------------------------------------------------------------------------------
 
     async def _judge(self, call: ProbedCall) -> None:
         if call.has_succeeded:
@@ -175,7 +178,7 @@ class _NetworkFaults:
             await self._recover(call)
 
     async def _recover(self, call: ProbedCall) -> None:
-        """The call is in doubt, and the network is back: look it up, retry it if that is allowed, or give it up."""
+        """Recover a call whose outcome is unknown, as the fence would: look it up, retry if safe, otherwise undo."""
         is_found = await self._look_up(call)
         for _ in range(_RETRIES):
             is_safe = self._tool.idempotent or is_found is False
@@ -196,7 +199,7 @@ class _NetworkFaults:
             await self._probe.expect_restored(self._probe.start, problem, advice.HALF_DONE)
 
     async def _look_up(self, call: ProbedCall) -> bool | None:
-        """Whether `lookup` finds the call. None if there is no lookup, or if it raises because it cannot tell."""
+        """Return whether the tool's lookup finds the call, or None if there is no lookup or it raises."""
         if self._tool.lookup is None:
             return None
         probe = self._probe
@@ -218,8 +221,10 @@ class _NetworkFaults:
         state = await self._wait_for_change()
         change = Change.between(before, state)
         steps = probe.steps
+        # The last control call waits as long as the faulted call took, in case the state changes with time alone.
         delays_s = [0.0] * (_CONTROL_CALLS - 1) + [time.monotonic() - self._began_s]
-        with suppress(CannotRepeatError):  # then the earlier calls decide
+        # If the backend accepts no more calls, use the baselines collected so far.
+        with suppress(CannotRepeatError):
             while delays_s and not change.is_like(self._healthy):
                 await self._play_healthy(observe_after_s=delays_s.pop(0))
         if change.is_like(self._healthy):

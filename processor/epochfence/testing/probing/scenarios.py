@@ -1,7 +1,11 @@
-"""The sequences that a probe plays. The fence can produce each of them in production.
+"""The probe's scenarios: orderings of call, undo and lookup that the fence can produce in production.
 
-A state is compared only with an earlier state of the same scenario, so generated ids do no harm. A scenario that passes
-leaves the backend as it found it, if the tool has an undo. A tool without one has a single effect here.
+States are compared only within a scenario, so generated ids do not matter. A passing scenario restores the backend if
+the tool has an undo; a tool without one leaves a single effect behind.
+- lookup: the user's function that searches the backend for a call's effect.
+- settle: how long after its timeout a request can still land.
+- sibling: a second, independent call with equal arguments, or with another key if the tool has `key=`.
+- refusal: a failure that the tool declares to have had no effect.
 """
 
 import asyncio
@@ -20,14 +24,14 @@ _NOT_RESTORED = "the undo returned, and the state is not as before the call"
 
 
 class CannotRepeatError(Exception):
-    """The backend has accepted the arguments once, and does not accept them again."""
+    """The backend accepted the call once, but the probe cannot repeat it."""
 
 
-# ---- a call that succeeds -------------------------------------------------------------------------------------------
+# ---- A successful call -----------------------------------------------------------------------------------------------
 
 
 async def _first_call(probe: ProbeSession) -> None:
-    """One call serves all checks that need no undo, because a backend may accept it only once."""
+    """Run as many checks as possible on a single call, because the backend may accept it only once."""
     await probe.expect_still(probe.start, "two readings differ, with no write between them", advice.UNSTEADY)
     call = await probe.open_call()
     if probe.tool.lookup is not None:
@@ -37,7 +41,7 @@ async def _first_call(probe: ProbeSession) -> None:
     if not call.has_succeeded:
         raise CheckFailedError(f"the tool does not succeed with these arguments: it {probe.outcome_of(call)}")
 
-    # Both begin at once: a wait for one would hide the lag from the other.
+    # Poll `lookup` and `observe` concurrently: waiting for one first would hide the other's lag.
     looking = asyncio.create_task(_look_up_after_call(probe, call))
     try:
         with_effect = await probe.wait_for_effect()
@@ -74,7 +78,7 @@ async def _retry(probe: ProbeSession, call: ProbedCall, with_effect: Any) -> Non
 
 
 async def _roll_back(probe: ProbeSession, call: ProbedCall) -> bool:
-    """Undo the scenario's first call with its answer, twice. Returns whether that has restored the state."""
+    """Undo the call twice, passing its result. Return whether the state was restored and stayed that way."""
     with probe.checking(ProbeCheck.UNDO_WITH_ANSWER, is_complete=False):
         await probe.undo(call, with_answer=True)
         await probe.expect_restored(probe.start, _NOT_RESTORED)
@@ -92,7 +96,7 @@ async def _undo_again(probe: ProbeSession, call: ProbedCall, *, with_answer: boo
         await probe.expect_still(probe.start, "a repeated undo changed the state again")
 
 
-# ---- lookups --------------------------------------------------------------------------------------------------------
+# ---- Lookups ---------------------------------------------------------------------------------------------------------
 
 
 def _expect_none(found: bytes | None) -> None:
@@ -110,7 +114,8 @@ async def _look_up_after_call(probe: ProbeSession, call: ProbedCall) -> None:
             found = await probe.look_up(call, "repeatedly from now on")
         except CheckFailedError:
             if probe.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
-                return False  # this is its way to say "not found", which is reported already
+                # This lookup raises to signal "not found", which has already been reported.
+                return False
             raise
         if found is not None and read(found).get("returned") != read(call.answer).get("returned"):
             probe.results.add_note(
@@ -125,7 +130,10 @@ async def _look_up_after_call(probe: ProbeSession, call: ProbedCall) -> None:
 
 
 async def _measure_lag(probe: ProbeSession, reader: str, finds_effect: Callable[[], Awaitable[bool]]) -> bool:
-    """Poll until a search finds the newest write. Returns False if it never does, and fails if only after `settle`."""
+    """Poll until `finds_effect` returns True, and record the lag under the name `reader`.
+
+    Return False on timeout. Fail the check if a poll still missed the effect after the settle time.
+    """
     is_too_late = False
     async for elapsed_s in probe.polls(probe.longest_lag_s):
         if not await finds_effect():
@@ -143,7 +151,8 @@ async def _look_up_equal_call(probe: ProbeSession, with_effect: Any) -> None:
     equal = await probe.open_call(probe.other)
     found = await probe.look_up(equal, f"which has {probe.neighbour_has}, and whose request is lost")
     if found is not None and probe.tool.before is not None:
-        # A tool that sets a value is done if the value is there, whoever has set it.
+        # For a tool that sets a value, lookup may report success whoever set it. Accept that if sending the sibling
+        # changes nothing.
         await probe.send(equal, "is sent, to see whether it had anything left to do")
         if equal.has_succeeded and await probe.observe() == with_effect:
             return
@@ -151,7 +160,7 @@ async def _look_up_equal_call(probe: ProbeSession, with_effect: Any) -> None:
 
 
 async def _look_up_next_run(probe: ProbeSession) -> None:
-    """An undo frees the key. The next call with that key must not find the effect that was undone."""
+    """Check that a new call that reuses an undone call's key does not find the undone effect."""
     next_run = await probe.open_call()
     found = None
     async for _ in probe.polls(probe.settle_s):
@@ -161,7 +170,7 @@ async def _look_up_next_run(probe: ProbeSession) -> None:
     _expect_none(found)
 
 
-# ---- undos ----------------------------------------------------------------------------------------------------------
+# ---- Undos -----------------------------------------------------------------------------------------------------------
 
 
 async def _successful_call(probe: ProbeSession) -> ProbedCall:
@@ -173,7 +182,10 @@ async def _successful_call(probe: ProbeSession) -> ProbedCall:
 
 
 async def undo_until_settled(probe: ProbeSession, call: ProbedCall) -> None:
-    """The fence's last undo runs after `settle`. Polling gives the same verdict, and ends as soon as it can."""
+    """Repeat the undo without a result until the state is restored, or fail the check.
+
+    The fence runs its last undo after the settle time. Polling gives the same verdict, but can finish sooner.
+    """
 
     async def is_removed() -> bool:
         await probe.undo(call, with_answer=False, when="repeatedly until settle has passed")
@@ -199,7 +211,8 @@ async def _lost_answer(probe: ProbeSession) -> None:
     if not probe.has_failed(ProbeCheck.UNDO_WITHOUT_EFFECT):
         await _undo_again(probe, call, with_answer=False)
     if not probe.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
-        await _undo_again(probe, call, with_answer=True)  # the answer was only late
+        # Simulate the result arriving after all.
+        await _undo_again(probe, call, with_answer=True)
 
 
 async def _late_answer(probe: ProbeSession) -> None:
@@ -216,7 +229,8 @@ async def _late_request(probe: ProbeSession) -> None:
     call = await probe.open_call()
     probe.record("the request of call A is delayed beyond its deadline")
     await probe.undo(call, with_answer=False)
-    await probe.send(call, "reaches the backend")  # a backend with a fence guard refuses it
+    # Success is not required: a backend that checks fencing tokens rejects the late request.
+    await probe.send(call, "reaches the backend")
     probe.record("that answer is lost")
     await undo_until_settled(probe, call)
 
@@ -246,7 +260,7 @@ async def _equal_calls(probe: ProbeSession) -> None:
     await probe.expect_restored(probe.start, "call A cannot be undone after the undo of an equal call")
 
 
-# ---- a call that the backend refuses --------------------------------------------------------------------------------
+# ---- A refused call --------------------------------------------------------------------------------------------------
 
 
 async def _refused_call(probe: ProbeSession) -> None:
@@ -287,7 +301,7 @@ async def _look_up_refused_call(probe: ProbeSession, call: ProbedCall) -> None:
 
 
 class Scenario(NamedTuple):
-    """A sequence, and its main check. It is left out if one of the checks that it `needs` has failed."""
+    """A scenario and its main check. It is skipped if any of its `prerequisites` has failed."""
 
     check: ProbeCheck
     play: Callable[[ProbeSession], Awaitable[None]]

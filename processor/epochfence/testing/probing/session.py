@@ -1,7 +1,9 @@
-"""The steps of a probe: call, undo, look up, observe. Each has a time limit, and is recorded for the report.
+"""The steps that probe scenarios are built from: send a call, undo it, look it up, and observe the backend.
 
-The probe waits only for lag that it has seen. A state that should come is polled for. A state that should stay is read
-after twice the lag that `observe` has shown, which is no wait on a backend without lag.
+Each step runs user code under a timeout, and a failed check reports the steps that led to it. The *state* is whatever
+the user's `observe` function returns. The tool's *settle* time is how long after its timeout a request can still land.
+Backends may be eventually consistent, so waits scale with the lag measured so far. An expected change is polled for. A
+state that should not change is read after twice the lag of `observe`, so a backend without lag causes no wait.
 """
 
 import asyncio
@@ -31,18 +33,17 @@ from epochfence.text.secret_masking import without_credentials
 Value = TypeVar("Value")
 
 _PATIENCE_S = 2.0
-"""The longest wait for an undo to show, or to stop raising, on a backend that has shown no lag."""
+"""How long an undo gets to become visible or to stop raising, if no lag has been measured."""
 _OVERTIME_S = 3.0
-"""A lag is measured for up to this long beyond `settle`."""
 _RECONNECTING_S = 20.0
-"""An attempt with a network fault gets this much more time, for the backoff of its client."""
+"""Extra time for an attempt with a network fault, to allow for its client's backoff."""
 _FIRST_POLL_S = 0.02
 _POLLS_IN_A_WAIT = 20
 
 
 @dataclass(eq=False)
 class CheckFailedError(PortableError):
-    """The present check has failed. Without a `fix`, the check's usual one applies, followed by `hint`."""
+    """The current check failed. If `fix` is empty, the report shows the check's default fix followed by `hint`."""
 
     problem: str
     expected: str = ""
@@ -50,11 +51,11 @@ class CheckFailedError(PortableError):
     fix: str = ""
     hint: str = ""
     steps: tuple[str, ...] = ()
-    """The steps that led to it, if they are not those of the present scenario."""
+    """The steps to report, if different from those of the current scenario."""
 
 
 class ProbeStoppedError(PortableError):
-    """A function hangs, or `observe` or `reset` is broken. No later check could be trusted."""
+    """User code hung, or `observe` or `reset` raised. The probe stops because later checks would be unreliable."""
 
     def __init__(self, problem: str, fix: str) -> None:
         super().__init__(problem)
@@ -62,7 +63,7 @@ class ProbeStoppedError(PortableError):
 
 
 class ProbeSession:
-    """The tool, its backend, and the report so far."""
+    """One probe run: the tool, access to its backend, and the results so far."""
 
     def __init__(
         self,
@@ -82,14 +83,14 @@ class ProbeSession:
         self.refused = refused
         self.other = None if self.tool.key is None else other
         self.has_neighbour = self.tool.key is None or other is not None
-        """Whether a second call can stand beside the first: an equal one, or one with another key."""
+        """Whether an independent second call is possible. With `key=`, equal calls would be deduplicated."""
         self.neighbour_has = "equal arguments" if self.other is None else "another key"
         self.has_reset = reset is not None
         self.has_seen_exchange = False
         self.start: Any = None
-        """The state at the beginning of the present scenario."""
+        """The backend state at the start of the current scenario."""
         self.sent: list[ProbedCall] = []
-        """The calls of the present scenario that have reached the backend."""
+        """The calls of the current scenario whose tool has run."""
         self._invoker = invoker
         self._arguments = arguments
         self._observe = observe
@@ -103,11 +104,14 @@ class ProbeSession:
         self._one_at_a_time = asyncio.Lock()
         self._hang: ProbeStoppedError | None = None
 
-    # ---- the report -------------------------------------------------------------------------------------------------
+    # ---- Reporting ---------------------------------------------------------------------------------------------------
 
     @contextmanager
     def checking(self, check: ProbeCheck, *, is_complete: bool = True) -> Iterator[None]:
-        """A failure in this block is a finding of `check`, and ends the block. Only a complete check can pass."""
+        """Record the block's outcome under `check`. CheckFailedError becomes a finding and is suppressed.
+
+        Use `record_pass=False` if the block covers only part of the check.
+        """
         try:
             yield
         except CheckFailedError as failure:
@@ -126,30 +130,28 @@ class ProbeSession:
 
     @property
     def steps(self) -> tuple[str, ...]:
-        """The steps of the present scenario."""
         return tuple(self._steps)
 
     def has_failed(self, *checks: ProbeCheck) -> bool:
-        """Whether one of these checks has a finding."""
+        """Return whether any of the checks has failed."""
         return any(check in self.results.failed for check in checks)
 
     def record(self, step: str) -> None:
-        """Add a step to the sequence that a finding shows. A poll is recorded once."""
+        """Add a step to the scenario's trace, collapsing consecutive duplicates from polling."""
         if step not in self._steps[-1:]:
             self._steps.append(step)
 
     def name_of(self, call: ProbedCall) -> str:
-        """`call A`, `call B` and so on."""
+        """Return `call A`, `call B` and so on, in order of creation."""
         return f"call {chr(ord('A') + list(self._calls).index(call))}"
 
     def outcome_of(self, call: ProbedCall) -> str:
-        """How the newest try of a call has ended."""
         if call.error is not None:
             return f"raises {self._described(call.error)}"
         return f"returns {self._masked(repr(call.returned))}"
 
     def _described(self, error: BaseException) -> str:
-        """An error with the line of the user's function from which it comes."""
+        """Format an error with the file and line of its outermost frame in user code."""
         text = self._masked(f"{type(error).__name__}: {error}")
         for frame, line in traceback.walk_tb(error.__traceback__):
             if not frame.f_globals.get("__name__", "").startswith(("epochfence.", "asyncio.", "contextlib")):
@@ -161,10 +163,10 @@ class ProbeSession:
             text = mask(text)
         return shortened(text)
 
-    # ---- time -------------------------------------------------------------------------------------------------------
+    # ---- Timeouts and polling ----------------------------------------------------------------------------------------
 
     async def _limited(self, who: str, work: Callable[[], Awaitable[Value]], extra_s: float = 0) -> Value:
-        """Run a user's function outside of any step. Its error fails the check, and a hang stops the probe."""
+        """Run user code outside any enclosing `fence.step`. An exception fails the check; a hang stops the probe."""
 
         async def outside() -> Value:
             call_sites.CURRENT.set(None)
@@ -189,7 +191,10 @@ class ProbeSession:
             raise self._hang
 
     async def polls(self, longest_s: float) -> AsyncIterator[float]:
-        """Yield the seconds so far: first 0, then with backoff, also at `settle`, and last at `longest_s`."""
+        """Yield the elapsed seconds at each poll: at 0, then with backoff, and finally at `timeout_s`.
+
+        One poll falls on the settle time, so that callers can tell whether a lag exceeds it.
+        """
         began_s = time.monotonic()
         delays_s = backoffs(_FIRST_POLL_S, max(longest_s / _POLLS_IN_A_WAIT, _FIRST_POLL_S))
         elapsed_s = 0.0
@@ -201,21 +206,22 @@ class ProbeSession:
             yield elapsed_s
 
     def record_lag(self, reader: str, lag_s: float) -> None:
-        """Keep the longest lag of `observe`, `lookup` or `undo`."""
+        """Track the maximum lag per reader: "observe", "lookup" or "undo"."""
         self.results.lags_s[reader] = max(lag_s, self.results.lags_s.get(reader, 0))
 
     async def wait_for_searches(self) -> None:
-        """Wait until the searches of `lookup` and of the undo show the writes so far."""
+        """Sleep long enough for all writes so far to become visible to the lookup and the undo."""
         await asyncio.sleep(1.5 * max(self.results.lags_s.values(), default=0))
 
     @property
     def patience_s(self) -> float:
-        """The longest wait for something that should have shown by now."""
+        """How long to wait for an expected change, given the lag measured so far."""
         return max(min(self.settle_s, _PATIENCE_S), 2 * max(self.results.lags_s.values(), default=0))
 
-    # ---- the backend ------------------------------------------------------------------------------------------------
+    # ---- Backend state -----------------------------------------------------------------------------------------------
 
     async def _run_helper(self, who: str, work: Callable[[], Awaitable[Value]]) -> Value:
+        """Run `observe` or `reset`. An exception stops the whole probe."""
         try:
             return await self._limited(who, work)
         except CheckFailedError as failure:
@@ -235,12 +241,12 @@ class ProbeSession:
         return await self._run_helper("observe", read)
 
     async def observe(self) -> Any:
-        """The state with all writes so far."""
+        """Wait for earlier writes to become visible, and return a copy of the state."""
         await asyncio.sleep(2 * self.results.lags_s.get("observe", 0))
         return await self._read()
 
     async def begin_scenario(self) -> None:
-        """Reset the backend if that is possible, and read its state."""
+        """Clear the previous scenario, call `reset` if there is one, and record the start state."""
         for of_last_scenario in (self._steps, self._calls, self._keyed, self.sent):
             of_last_scenario.clear()
         if self._reset is not None:
@@ -249,7 +255,7 @@ class ProbeSession:
         self._seen = [self.start]
 
     async def clean_up(self) -> bool:
-        """Undo what a scenario has left, unless `reset` will. Returns False if that does not restore the state."""
+        """Undo the scenario's remaining effects, unless `reset` will. Return False if the undos fail to do so."""
         if self.tool.undo is None or self.has_reset:
             return True
         for call in reversed(dict.fromkeys(self.sent)):
@@ -260,7 +266,7 @@ class ProbeSession:
         return bool(await self.observe() == self.start)
 
     async def wait_for_effect(self, fix: str = "") -> Any:
-        """The state with the effect of the scenario's first call."""
+        """Poll until the state differs from the start state, and return it. Fail the check on timeout."""
         async for elapsed_s in self.polls(self.longest_lag_s):
             if await self._read() != self.start:
                 self.record_lag("observe", elapsed_s)
@@ -270,13 +276,12 @@ class ProbeSession:
         raise CheckFailedError(problem, "any other state", shortened(repr(self.start)), fix)
 
     async def expect_still(self, expected: Any, problem: str, fix: str = "") -> None:
-        """Fail the check if the state is not `expected` any more."""
         observed = await self.observe()
         if observed != expected:
             raise CheckFailedError(problem, *contrasted(expected, observed), fix)
 
     async def expect_restored(self, expected: Any, problem: str, fix: str = "") -> None:
-        """Fail the check unless the state after an undo is `expected`, or soon becomes so."""
+        """Poll until the state equals `expected`. Fail the check on timeout."""
         observed = None
         async for elapsed_s in self.polls(self.patience_s):
             observed = await self.observe()
@@ -285,15 +290,16 @@ class ProbeSession:
             if elapsed_s:
                 self.results.add_note(advice.EARLY_RETURN)
             return
+        # A state seen neither before nor after the call suggests that the undo left a record, such as a refund.
         is_new_state = len(self._seen) > 1 and observed not in self._seen
         raise CheckFailedError(
             problem, *contrasted(expected, observed), fix, hint=advice.RECORDS if is_new_state else ""
         )
 
-    # ---- calls ------------------------------------------------------------------------------------------------------
+    # ---- Calls -------------------------------------------------------------------------------------------------------
 
     async def open_call(self, changes: Arguments | None = None) -> ProbedCall:
-        """A new call with its stored arguments and old state. Its request is not sent."""
+        """Create a call and capture its arguments and `before` state, without running the tool."""
         arguments = self._arguments | (changes or {})
 
         async def open_it() -> ProbedCall:
@@ -308,7 +314,7 @@ class ProbeSession:
         return call
 
     async def send(self, call: ProbedCall, how: str = "is sent", *, traffic: Traffic | None = None) -> None:
-        """Start the tool's function. Its answer or error is in `call`, and its exchanges are in `traffic`."""
+        """Run one attempt of the tool. Store its outcome in `call` and its network exchanges in `traffic`."""
         self.results.calls += 1
         self.sent.append(call)
         index = len(self._steps)
@@ -330,7 +336,7 @@ class ProbeSession:
 
     @contextmanager
     def _watching(self, traffic: Traffic) -> Iterator[None]:
-        """The fault becomes a step, also if the tool then hangs."""
+        """Watch the tool's sockets, and record any injected fault as a step even if the tool then hangs."""
         try:
             with watching(traffic):
                 yield
@@ -341,7 +347,7 @@ class ProbeSession:
                 self.record(traffic.played)
 
     async def undo(self, call: ProbedCall, *, with_answer: bool, when: str = "") -> None:
-        """Run the undo. Like the fence, this retries an undo that raises, but only for a moment."""
+        """Run the undo, with up to two retries if it raises. `when` only describes the step in the report."""
         answer = "with the answer" if with_answer else "without an answer"
         self.record(f"the undo of {self.name_of(call)} runs {answer}{when and ', '}{when}")
         failures: list[CheckFailedError] = []
@@ -359,7 +365,7 @@ class ProbeSession:
         raise failures[0]
 
     async def look_up(self, call: ProbedCall, when: str) -> bytes | None:
-        """The stored answer that `lookup` finds."""
+        """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
         step = f"lookup is asked for {self.name_of(call)}, {when}"
         if step not in self._steps:
             self.record(step)

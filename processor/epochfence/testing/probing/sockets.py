@@ -1,8 +1,9 @@
-"""Shows the sends and reads of a probed tool to its `Traffic`, and breaks a connection when that says so.
+"""Monkey-patches Python's sockets so that the probe can watch and break a tool's connections.
 
-The methods of Python's sockets are wrapped only while a probed tool runs. A send is the tool's if its context says so,
-and a read if it answers such a send: an event loop reads in another context. All other calls pass through unchanged.
-TLS is watched above the encryption, where a handshake or a session ticket cannot pass for an answer.
+The patches are installed only while a probed tool runs. They report to the attempt's `Traffic`, which decides when to
+inject a fault. Sends are attributed to the tool through a context variable. Reads are attributed by connection, because
+an event loop reads in a different context. All other socket calls pass through unchanged.
+TLS is intercepted on the plaintext side, so handshakes and session tickets are not mistaken for responses.
 """
 
 import asyncio
@@ -40,7 +41,7 @@ _patching = threading.Lock()
 
 @contextmanager
 def watching(traffic: Traffic) -> Iterator[None]:
-    """Wrap the sockets for one attempt. Probes in several threads share the wrappers."""
+    """Install the patches for one attempt. Concurrent probes share them, and the last to finish removes them."""
     with _patching:
         if not _watched:
             for owner, name, wrapper in (*_WRAPPERS, *_sleep_wrappers()):
@@ -57,7 +58,7 @@ def watching(traffic: Traffic) -> Iterator[None]:
 
 @contextmanager
 def sending_as(traffic: Traffic | None) -> Iterator[None]:
-    """The sends of this block, of its tasks and of its executor jobs belong to `traffic`, while that is watched."""
+    """Attribute the sends of this block, including those of its tasks and executor jobs, to `traffic`."""
     token = _TRAFFIC.set(traffic)
     try:
         yield
@@ -78,15 +79,12 @@ def _around(real: _Function, wrapper: _Function) -> _Function:
     return wrapped
 
 
-# ---- breaking a connection ------------------------------------------------------------------------------------------
-
-
 class TlsResetError(ssl.SSLEOFError, ConnectionResetError):
-    """A reset below a TLS object. anyio translates the first base, and asyncio hands the error on as it is."""
+    """A connection reset raised from an SSLObject. anyio translates SSLEOFError; asyncio propagates it as is."""
 
 
 def _break(connection: _Connection) -> OSError:
-    """End a connection, and return the error for its client. The server sees an orderly close, and no reset."""
+    """Shut down a connection, and return the error to raise in the client. The server sees an orderly close."""
     reason = (errno.ECONNRESET, "Connection reset by the probe")
     if isinstance(connection, ssl.SSLObject):
         return TlsResetError(*reason)
@@ -97,6 +95,7 @@ def _break(connection: _Connection) -> OSError:
 
 
 def _drain(descriptor: int) -> None:
+    """Discard incoming data and close the descriptor. Closing with unread data would send the server a TCP reset."""
     with ExitStack() as stack, suppress(OSError), selectors.DefaultSelector() as selector:
         stack.callback(os.close, descriptor)
         selector.register(descriptor, selectors.EVENT_READ)
@@ -104,9 +103,6 @@ def _drain(descriptor: int) -> None:
         while time.monotonic() < until_s and selector.select(_DRAIN_S):
             if not os.read(descriptor, _DRAIN_BYTES):
                 return
-
-
-# ---- connecting and sending -----------------------------------------------------------------------------------------
 
 
 def _admit(sock: socket.socket) -> bool:
@@ -125,7 +121,7 @@ def _connect_ex(real: _Function, sock: socket.socket, address: Any) -> Any:
 
 
 def _peer_of(connection: _Connection) -> str:
-    """Empty for what leads to no server, such as the socket pair that wakes an event loop."""
+    """Return the server's address, or "" if there is none, as for an event loop's self-pipe."""
     if isinstance(connection, ssl.SSLObject):
         return connection.server_hostname or "a TLS server"
     try:
@@ -161,9 +157,6 @@ def _sendmsg(real: _Function, sock: socket.socket, buffers: Any, *args: Any) -> 
     return real(sock, buffers, *args)
 
 
-# ---- reading --------------------------------------------------------------------------------------------------------
-
-
 def _awaiting(connection: _Connection, flags: int = 0) -> Traffic | None:
     if flags & socket.MSG_PEEK:
         return None
@@ -171,6 +164,7 @@ def _awaiting(connection: _Connection, flags: int = 0) -> Traffic | None:
 
 
 def _read_answer(traffic: Traffic, connection: _Connection, read: Callable[[int], bytes], size: int) -> bytes:
+    # Leave room in the caller's buffer for the `Connection: close` header that `traffic` may insert.
     needs_room = traffic.ends_keep_alive and size > _HEAD_BYTES and connection not in traffic.sessions
     data = read(size - len(CLOSE_HEADER) if needs_room else size)
     if not data:
@@ -212,10 +206,8 @@ def _read_tls(real: _Function, connection: _Connection, len: int = 1024, buffer:
     return _read_answer_into(traffic, connection, lambda most: real(connection, most, buffer), buffer, len)
 
 
-# ---- the tool's executor jobs and its backoff -----------------------------------------------------------------------
-
-
 def _submit(real: _Function, executor: ThreadPoolExecutor, job: _Function, /, *args: Any, **named: Any) -> Any:
+    """Propagate the current traffic to an executor job, which does not inherit context variables."""
     traffic = _own_traffic()
     return real(executor, job if traffic is None else sending_as(traffic)(job), *args, **named)
 
@@ -226,7 +218,7 @@ def _sleep(real: _Function, delay: float, *args: Any, **named: Any) -> Any:
 
 
 def _sleep_wrappers() -> Iterator[tuple[object, str, _Function]]:
-    """For `time` and `asyncio`, and for each module that has imported their `sleep` by name, as redis-py does."""
+    """Yield patches for `time.sleep` and `asyncio.sleep`, including copies imported by name, as in redis-py."""
     for module in sys.modules.copy().values():
         sleep = vars(module).get("sleep") if type(module) is ModuleType else None
         if sleep is time.sleep or sleep is asyncio.sleep:

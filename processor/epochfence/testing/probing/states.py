@@ -1,4 +1,4 @@
-"""Copies and describes the states that `observe` returns."""
+"""Copies and formats backend states, the values returned by the `observe` function that a user passes to `probe`."""
 
 import copy
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
@@ -10,7 +10,7 @@ _CONTEXT_CHARACTERS = 80
 
 
 def snapshot(state: Any) -> Any:
-    """A comparable copy that later writes do not change. `observe` may return the backend's own dict, or a cursor."""
+    """Return a comparable copy that later writes cannot change. `state` may be a live dict or a database cursor."""
     if isinstance(state, Mapping | ItemsView):
         return {key: snapshot(value) for key, value in dict(state).items()}
     if isinstance(state, KeysView | set):
@@ -20,7 +20,8 @@ def snapshot(state: Any) -> Any:
     if isinstance(state, tuple):
         return tuple(map(snapshot, state))
     equality: object = type(state).__eq__
-    if equality is object.__eq__:  # no copy would be equal, so its public attributes stand for it
+    # The type compares by identity, so a copy would never be equal. Compare its public attributes instead.
+    if equality is object.__eq__:
         fields = {name: value for name, value in getattr(state, "__dict__", {}).items() if not name.startswith("_")}
         return snapshot(fields) if fields else state
     try:
@@ -30,16 +31,16 @@ def snapshot(state: Any) -> Any:
 
 
 def shortened(text: str, start: int = 0) -> str:
-    """A part of a long text."""
+    """Return a bounded excerpt from `start`, with an ellipsis wherever text was cut."""
     head = "…" if start else ""
     tail = "…" if len(text) > start + _CHARACTERS else ""
     return head + text[start : start + _CHARACTERS] + tail
 
 
 def contrasted(expected: Any, observed: Any) -> tuple[str, str]:
-    """Two states as text. Long ones are cut around their first difference."""
+    """Return the reprs of both states. Long ones are truncated around their first difference."""
     texts = [repr(expected), repr(observed)]
     start = 0
     if max(map(len, texts)) > _CHARACTERS:
-        start = max(len(commonprefix(texts)) - _CONTEXT_CHARACTERS, 0)  # noqa: RUF071 - these are no paths
+        start = max(len(commonprefix(texts)) - _CONTEXT_CHARACTERS, 0)  # noqa: RUF071 - these are not paths
     return shortened(texts[0], start), shortened(texts[1], start)

@@ -1,4 +1,4 @@
-"""Runs user functions that may never return. Nothing waits for their threads, not even the end of the program."""
+"""Runs user functions that may hang, on daemon threads that block neither the probe nor interpreter exit."""
 
 import asyncio
 import inspect
@@ -16,7 +16,7 @@ _CANCEL_S = 1.0
 
 
 class _DaemonExecutor(ThreadPoolExecutor):
-    """A daemon thread for each job. An event loop accepts only a ThreadPoolExecutor as its default."""
+    """Runs each job in a new daemon thread. asyncio requires a default executor to subclass ThreadPoolExecutor."""
 
     def submit(self, work: Callable[..., Value], /, *args: Any, **named: Any) -> "Future[Value]":
         future: Future[Value] = Future()
@@ -35,7 +35,7 @@ class _DaemonExecutor(ThreadPoolExecutor):
 
 
 async def call_detached(function: Callable[..., Any], *args: Any) -> Any:
-    """Await a coroutine function, or run a plain function in a daemon thread."""
+    """Await an async function, or run a sync function in a daemon thread."""
     if inspect.iscoroutinefunction(function):
         return await run_to_end(function(*args))
     answer = await asyncio.get_running_loop().run_in_executor(_DaemonExecutor(), copy_context().run, function, *args)
@@ -43,7 +43,7 @@ async def call_detached(function: Callable[..., Any], *args: Any) -> Any:
 
 
 def run_detached(work: Coroutine[Any, Any, Value]) -> Value:
-    """Like `asyncio.run`, but it leaves hanging tasks and threads behind."""
+    """Run a coroutine like `asyncio.run`, but abandon tasks and threads that hang at shutdown."""
     loop = asyncio.new_event_loop()
     loop.set_default_executor(_DaemonExecutor())
     try:
