@@ -1,9 +1,12 @@
-"""`epochfence mcp`: a fence between any MCP client and any MCP server. A config file names the fenced tools.
+"""`epochfence mcp`: a proxy that fences the tool calls between any MCP client and any MCP server.
 
-A client starts only a pipe (`pipe`) to the daemon of the config (`daemon`). The daemon starts the real servers and
-holds the fence. It is a process of its own, so it can undo the calls of a client that was killed.
+A config file lists the fenced tools and their undos. If `book_room` times out, for example, the client gets an error,
+and the proxy waits for the late result and then calls `cancel_booking`.
 
-`transport/` carries the messages, `fence/` decides the calls of fenced tools, and `authoring/` helps to write a config.
+    client <-stdio-> `pipe` <-Unix socket-> `daemon` <-stdio or HTTP-> upstream server
+
+The client launches only the pipe. The daemon is a detached process, so it can undo the calls of a killed client.
+`transport/` relays messages, `fence/` handles calls to fenced tools, and `authoring/` helps users write a config.
 """
 
 from epochfence.errors import require_posix

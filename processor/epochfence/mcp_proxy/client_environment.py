@@ -1,7 +1,9 @@
-"""All that a server would inherit from its client. Behind the proxy it gets the same.
+"""Builds the proxy daemon's environment, and determines which clients can share a daemon.
 
-The pipe sends the environment, the working directory and the open files to the daemon. The rest cannot be sent: limits,
-priority, groups, a sandbox, and the settings of epochfence. So clients share a daemon only if these are equal.
+A proxied server should inherit the same process state as if the client had launched it directly. Environment variables,
+the working directory and open files are sent to the daemon per client. Resource limits, priority, groups, sandboxing
+and epochfence's settings (together, the client's *context*) cannot be sent, so clients share a daemon only if their
+contexts match.
 """
 
 import hashlib
@@ -13,15 +15,15 @@ from epochfence.system.inheritance import process_attributes
 from epochfence.text.input import CONFIG_VARIABLE
 
 MASK = "**********"
-"""Stands for a secret in all that is stored."""
+"""Replaces secrets in stored data."""
 SERVER_VARIABLE = "_EPOCHFENCE_SERVER"
-"""The command line or URL of a server without a config, as JSON. It may hold a secret, so no file has it."""
+"""Holds the server's command or URL as JSON when the user gave no config. Kept off disk: it may contain secrets."""
 _NAMES_THE_LOG = re.compile(r"(?i)EPOCHFENCE_(LOG|BOOTSTRAP_SERVERS|TOPIC_PREFIX|CONFIG)|XDG_DATA_HOME")
 _READ_BY_THE_DAEMON = re.compile(r"(?i)EPOCHFENCE_.*|XDG_DATA_HOME|HOME|(HTTPS?|ALL|NO)_PROXY|SSL_CERT_(FILE|DIR)")
 
 
 def daemon_environment(config: Path) -> dict[str, str]:
-    """The environment for a daemon. It runs beside its config, so the client's relative paths are made absolute."""
+    """Copy the environment, making relative paths absolute because the daemon runs in the config's directory."""
     environment = dict(os.environ)
     if settings := environment.get(CONFIG_VARIABLE):
         environment[CONFIG_VARIABLE] = str(Path(settings).expanduser().absolute())
@@ -32,7 +34,10 @@ def daemon_environment(config: Path) -> dict[str, str]:
 
 
 def _is_beside_config(log: Path, config: Path) -> bool:
-    """Whether a relative log has the place that it had up to 0.4.0: if it is there, or can only be created there."""
+    """Return whether to resolve a relative log path against the config's directory, as releases up to 0.4.0 did.
+
+    This applies if the log already exists there, or can be created only there.
+    """
     beside = config.resolve().parent / log
     if beside.exists():
         return True
@@ -40,7 +45,7 @@ def _is_beside_config(log: Path, config: Path) -> bool:
 
 
 def context_of(environment: dict[str, str]) -> list[str]:
-    """Two digests: of the variables that name the log, and of all that a daemon takes from this process."""
+    """Return `[digest of the variables that select the event log, digest of the entire context]`."""
     variables = sorted(environment.items())
     settings = [(name, value) for name, value in variables if _READ_BY_THE_DAEMON.fullmatch(name)]
     log = [(name, value) for name, value in variables if _NAMES_THE_LOG.fullmatch(name)]

@@ -1,6 +1,14 @@
-"""`fence.toml` names the real server, its fenced tools, and how each tool is undone.
+"""Schema and parser for `fence.toml`: the upstream MCP server, its fenced tools, and how to undo each one.
 
-docs/reference/mcp-config.md describes the file.
+For example:
+
+    [tools.book_room]
+    undo = "cancel_booking"
+    undo_arguments = { id = "$.result.json.id" }
+
+A string starting with `$.` is a *path* into the call's arguments or result (see `json_paths`). A tool's *answer* is its
+result. A call is *in doubt* when it has no result but may have taken effect, and *escalated* when it is handed to an
+operator. The full reference is docs/reference/mcp-config.md.
 """
 
 import json
@@ -32,11 +40,10 @@ from epochfence.mcp_proxy.json_paths import IN, MATCH, PathError, is_path, parts
 from epochfence.text.input import read_file
 
 Template = dict[str, Any]
-"""Arguments of a tool. A path stands for a value that is only known at the call."""
+"""Tool arguments that may contain paths, which are resolved for each call."""
 
 
 def _pattern(text: str) -> str:
-    """Return the text if it is a regular expression. Otherwise raise ValueError, which pydantic reports."""
     try:
         re.compile(text)
     except (re.error, OverflowError, RecursionError) as error:
@@ -45,7 +52,6 @@ def _pattern(text: str) -> str:
 
 
 def _path(text: str) -> str:
-    """Return the text if it is a valid path. Otherwise raise ValueError, which pydantic reports."""
     if not is_path(text):
         raise ValueError("must be a path, as $.arguments.order")
     _template({"": text})
@@ -53,14 +59,13 @@ def _path(text: str) -> str:
 
 
 def _resources(value: object) -> object:
-    """Give `resource` the form of a list, or of a table of lists."""
+    """Normalize the `resource` setting to a list of strings, or a dict of such lists."""
     if isinstance(value, dict):
         return {kind: _texts(texts) for kind, texts in value.items()}
     return _texts(value)
 
 
 def _texts(value: object) -> list[str]:
-    """A text or a list of texts as a list. Raises ValueError for any other value."""
     if isinstance(value, str):
         return [value]
     if isinstance(value, list) and all(isinstance(text, str) for text in value):
@@ -69,7 +74,7 @@ def _texts(value: object) -> list[str]:
 
 
 def _template(template: Any) -> Any:
-    """Return the template if all its paths and its `$match` patterns are valid. Otherwise raise ValueError."""
+    """Validate the paths and `$match` patterns in a template."""
     for path in paths_in(template):
         try:
             steps_of(path)
@@ -147,7 +152,6 @@ class ToolConfig(_TomlTable):
 
     @model_validator(mode="after")
     def _needs_no_secret(self) -> "ToolConfig":
-        """Raise ValueError if a path needs an argument that is not stored."""
         for path in paths_in(self.templates):
             if any(steps_of(path)[:2] in (("arguments",), ("arguments", name)) for name in self.unlogged or ()):
                 raise ValueError(f"{path} needs an argument that `unlogged` keeps out of the log")
@@ -155,7 +159,7 @@ class ToolConfig(_TomlTable):
 
     @model_validator(mode="after")
     def _fits_together(self) -> "ToolConfig":
-        """Raise ValueError if a key lacks another key that it needs, or uses a value that is not known in time."""
+        """Reject keys set without a key they depend on, and paths to values that are not yet available when needed."""
         undo = "undo_new" if self.undo_new else "undo"
         needs = {
             "undo_arguments": "undo",
@@ -186,22 +190,22 @@ class ToolConfig(_TomlTable):
 
     @property
     def has_undo(self) -> bool:
-        """Whether the config names a tool that undoes this one."""
+        """Whether an undo tool is configured."""
         return self.undo is not None or self.undo_new is not None
 
     @cached_property
     def needs_result(self) -> bool:
-        """Whether the undo needs the tool's answer."""
+        """Whether the undo depends on the tool's result."""
         return self.needs_answer is not None or uses([self.undo_arguments, self.undo_new_arguments], "result")
 
     @property
     def templates(self) -> list[Any]:
-        """Every value of the table that may have paths."""
+        """All settings that may contain paths."""
         return [self.key, self.resource, *(arguments for _, arguments in self.calls.values())]
 
     @property
     def calls(self) -> dict[str, tuple[str, Template]]:
-        """The other tools that the fence calls for this one, with their arguments, by their keys in the config."""
+        """The configured helper tools, as `{config key: (tool name, arguments template)}`."""
         named = {key: getattr(self, key) for key in ("before", "undo", "undo_new", "lookup")}
         return {key: (name, getattr(self, f"{key}_arguments")) for key, name in named.items() if name is not None}
 
@@ -220,7 +224,6 @@ class OAuth(_TomlTable):
 
     @model_validator(mode="after")
     def _names_a_client(self) -> "OAuth":
-        """Raise ValueError unless the keys of a registered client are given together."""
         if (self.client_id is None) != (self.issuer is None):
             raise ValueError("`client_id` and `issuer` need each other")
         for name in ("client_secret", "redirect_uri"):
@@ -259,7 +262,7 @@ class ServerConfig(_TomlTable):
 
     @model_validator(mode="after")
     def _is_somewhere(self) -> "ServerConfig":
-        """Raise ValueError unless there is either a command or a URL, with only the keys that fit it."""
+        """Require exactly one of `command` and `url`, and reject keys that apply only to the other."""
         if (self.command is None) == (self.url is None):
             raise ValueError('needs either `command`, as ["npx", "-y", "some-server"], or `url`')
         if self.headers and self.url is None:
@@ -267,6 +270,7 @@ class ServerConfig(_TomlTable):
         if self.env and self.command is None:
             raise ValueError("`env` is for a server with a `command`. A server behind a `url` gets `headers`")
         try:
+            # `urlsplit` validates the port only on access.
             _ = urlsplit(self.url or "").port
         except ValueError:
             raise ValueError("`url` has no valid host and port") from None
@@ -283,7 +287,7 @@ class Config(_TomlTable):
 
     @cached_property
     def finishes(self) -> bool:
-        """Whether the calls of any tool are finished."""
+        """Whether any tool runs its in-doubt calls to completion instead of undoing them."""
         return self.server.other_tools == "finish" or any(tool.in_doubt == "finish" for tool in self.tools.values())
 
     @cached_property
@@ -294,7 +298,6 @@ class Config(_TomlTable):
     @field_validator("tools")
     @classmethod
     def _with_defaults(cls, tools: dict[str, ToolConfig], known: ValidationInfo) -> dict[str, ToolConfig]:
-        """Give the server's `doubtful` to each tool that has none of its own."""
         doubtful = known.data["server"].doubtful if "server" in known.data else None
         return {
             name: tool.model_copy(update={"doubtful": doubtful}) if doubtful and tool.doubtful is None else tool
@@ -303,8 +306,9 @@ class Config(_TomlTable):
 
 
 def read_config(path: Path) -> Config:
-    """Read the config in a file. If it is not valid, raises UsageError with the file, the table and the key."""
+    """Load a config file. If it is invalid, raise UsageError naming the file, table and key."""
     config = config_of(read_file(path), path)
+    # A generated config masks the command or URL, which may contain secrets. The real value is in the environment.
     if config.server.command == [MASK] and SERVER_VARIABLE in os.environ:
         server = config.server.model_dump(exclude={"command"}) | json.loads(os.environ[SERVER_VARIABLE])
         try:
@@ -315,7 +319,7 @@ def read_config(path: Path) -> Config:
 
 
 def config_of(text: str, path: Path) -> Config:
-    """Read the config in a text. `path` is the file's name for an error."""
+    """Parse TOML text. `path` is used only in error messages."""
     try:
         return Config.model_validate(tomllib.loads(text))
     except tomllib.TOMLDecodeError as error:
@@ -327,7 +331,7 @@ def config_of(text: str, path: Path) -> Config:
 
 
 def _misfits(error: ValidationError) -> Iterator[str]:
-    """A sentence for each of pydantic's errors, with its table and key. Values are left out: they may be secrets."""
+    """Yield one message per validation error, naming its table and key. Omit values, which may be secrets."""
     for detail in error.errors():
         location = [str(step) for step in detail["loc"]]
         is_oauth = location[:2] == ["server", "oauth"]

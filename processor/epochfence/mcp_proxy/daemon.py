@@ -1,7 +1,8 @@
-"""The daemon of one config: a process between the clients and their real servers. It holds the fence.
+"""The MCP proxy daemon: runs an upstream server for each client of a config, and one fence for all of them.
 
-The first client's pipe starts it (`pipe`). It ends after a minute without work, and not with a client. If it is killed,
-the next daemon undoes the calls that it has left open.
+The first client starts it through `pipe`, which also describes the socket protocol. The fence (`ProxyFence`) logs tool
+calls and undoes the aborted ones, so the daemon outlives its clients and exits only after a minute of inactivity. If it
+is killed, the next daemon undoes the calls it left open.
 """
 
 import asyncio
@@ -44,12 +45,12 @@ log = Log()
 
 IDLE_S = 60.0
 _LAST_WORDS_S = 5.0
-"""Time to read the last lines of a server after its input has ended, and of a client after the end of its server."""
+"""How long to keep reading remaining output from a server or client during shutdown."""
 _CHUNK_BYTES = 1 << 16
 
 
 class Daemon:
-    """Starts a server for each client of one config, and holds the fence for all of them."""
+    """Accepts client connections and runs a `Session` for each."""
 
     def __init__(self, path: Path, config: Config, files: DaemonFiles) -> None:
         self._path = path
@@ -61,16 +62,17 @@ class Daemon:
         self._old_servers = OldServers()
         self._undo_sessions = UndoSessions(config.server)
 
-    # ---- start and end ------------------------------------------------------------------------------------------
-
     async def run(self, listener: socket.socket) -> None:
-        """Serve clients until there was no work for a minute."""
-        ending = asyncio.gather(*map(end_orphaned_group, self._files.servers.glob("*")))  # of a killed daemon
+        """Serve clients until the daemon has been idle for `IDLE_TIMEOUT_S`."""
+        # Stop any servers left behind by a killed daemon.
+        ending = asyncio.gather(*map(end_orphaned_group, self._files.servers.glob("*")))
         accepting = asyncio.create_task(self._accept_clients(listener))
         fence = await self._load()
-        await ending  # their calls must end before they are undone
+        # They must exit before the fence undoes their calls, or an effect could land after its undo.
+        await ending
         holding = asyncio.create_task(fence.run())
-        with self._files.start_lock.open("w") as lock:  # no client can connect while the daemon has this lock
+        # Clients connect under the start lock, so holding it keeps them out between the last idle check and shutdown.
+        with self._files.start_lock.open("w") as lock:
             while not (await self._was_idle(fence) and try_lock(lock) and await self._is_alone(fence, listener)):
                 unlock(lock)
             accepting.cancel()
@@ -83,14 +85,14 @@ class Daemon:
         log.info("the daemon ends, because there is no work")
 
     async def _load(self) -> "ProxyFence":
-        """Import the fence in a thread, because this takes longer than the start of a server."""
+        """Create the fence. Import it in a thread, because the import takes longer than starting a server."""
         module = await in_thread(import_module, "epochfence.mcp_proxy.fence.proxy_fence")
         fence: ProxyFence = module.ProxyFence(self._config, self._files, self._undo_sessions.session_for)
         self._fence.set_result(fence)
         return fence
 
     async def _was_idle(self, fence: "ProxyFence") -> bool:
-        """Wait until there was no work for a minute. Returns whether this is still so."""
+        """Wait for `IDLE_TIMEOUT_S` of continuous inactivity, and return whether the daemon is still idle."""
         loop = asyncio.get_running_loop()
         until_s = loop.time() + IDLE_S
         while loop.time() < until_s:
@@ -100,29 +102,29 @@ class Daemon:
         return not self._clients and fence.is_idle
 
     async def _is_alone(self, fence: "ProxyFence", listener: socket.socket) -> bool:
-        """Whether no client has connected since. Call this only while the start lock is held."""
+        """Recheck idleness, counting connections not yet accepted. The caller must hold the start lock."""
         is_awaited = bool(select.select([listener], [], [], 0)[0])
-        await asyncio.sleep(0)  # now a client that has just connected is in `_clients`
+        # Let the accept loop register a connection it has just accepted.
+        await asyncio.sleep(0)
         return not is_awaited and not self._clients and fence.is_idle
 
-    # ---- clients --------------------------------------------------------------------------------------------------
-
     async def _accept_clients(self, listener: socket.socket) -> None:
-        """Serve each client that connects in a task of its own. Runs until it is cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             link, _ = await loop.sock_accept(listener)
             self._clients.spawn(self._serve(link))
 
     async def _serve(self, link: socket.socket) -> None:
-        """Serve one client, from its first line to the end of its server."""
+        """Read the client's handshake, run its session, and send it an exit status."""
         try:
             errors, *inherited = await asyncio.get_running_loop().run_in_executor(None, _receive_files, link)
-        except ConnectionError:  # it has only checked that the daemon answers
+        except ConnectionError:
+            # The connection was only a liveness probe.
             link.close()
             return
         reader, writer = await asyncio.open_unix_connection(sock=link, limit=MESSAGE_MAX_BYTES)
-        ending = b"1"  # the exit code for the client's pipe, and perhaps the reason
+        # The exit code for the pipe process, optionally followed by a reason.
+        ending = b"1"
         says_why = False
         try:
             first_line = json.loads(await reader.readline())
@@ -130,6 +132,7 @@ class Daemon:
             errors_file = os.fdopen(os.dup(errors), "wb", buffering=0)
             greeting = Greeting(first_line["environment"], first_line["directory"], errors_file, self._files.servers)
             files = tuple(zip(first_line.get("files", []), inherited, strict=True))
+            # Only the HTTP listener (`--listen`) requests an exit reason.
             greeting = greeting._replace(over_http=says_why, files=files)
             greeting = with_user(read_config(self._path).server, greeting, first_line.get("passed"))
             await self._run_session(
@@ -146,7 +149,8 @@ class Daemon:
                 writer.write(END + ending)
                 writer.write_eof()
                 async with timeout(_LAST_WORDS_S):
-                    while await reader.read(_CHUNK_BYTES):  # unread, it would take our last words with it
+                    # Closing with unread input resets the connection, which could discard the exit status.
+                    while await reader.read(_CHUNK_BYTES):
                         pass
             writer.close()
             for descriptor in (errors, *inherited):
@@ -161,10 +165,10 @@ class Daemon:
         *,
         observe: bool,
     ) -> None:
-        """Start a server for a client, and relay between both until one ends. Then end the server.
+        """Start a server for the client, relay messages until either side disconnects, then stop the server.
 
-        `warn` writes to the client's standard error. With `observe` nothing is fenced, and the answers are noted for a
-        draft.
+        `warn` writes to the client's stderr. With `observe`, nothing is fenced and tool responses are recorded for
+        drafting a config.
         """
         config = read_config(self._path)  # the file may have changed
         warnings = ConfigWarnings(self._path, config, self._files, warn)
@@ -199,12 +203,14 @@ class Daemon:
         relaying = asyncio.create_task(session.relay())
         reading = asyncio.create_task(_read(reader, session, config.server.linger_s))
         await asyncio.wait([relaying, reading], return_when=asyncio.FIRST_COMPLETED)
-        if not reading.done():  # the server has ended: wait until the client has all answers
+        if not reading.done():
+            # The server exited first. Deliver the outstanding responses before disconnecting the client.
             while session.running:
                 await asyncio.wait(session.running)
             await self._old_servers.explain_failed_start(session)
             reading.cancel()
         else:
+            # The client disconnected first. Let its calls return, because their undos may need the results.
             session.forget_client()
             session.cancel_all()
             await fence.until_ended(session, config.server.linger_s)
@@ -215,7 +221,7 @@ class Daemon:
 
 
 def _warn(errors: int, line: str) -> None:
-    """Write to a client's standard error. If the client does not read it, the line is dropped."""
+    """Write to a client's stderr without blocking. Drop the line if the pipe is full."""
     with suppress(OSError):
         poll = select.poll()
         poll.register(errors, select.POLLOUT)
@@ -224,7 +230,7 @@ def _warn(errors: int, line: str) -> None:
 
 
 async def _read(reader: asyncio.StreamReader, session: Session, linger_s: float) -> None:
-    """Pass the client's lines to the session until the client has gone."""
+    """Feed the client's lines to the session until the client disconnects."""
     finishing: asyncio.Task[None] | None = None
     with suppress(ConnectionError):
         async for line in lines_of(reader):
@@ -238,13 +244,10 @@ async def _read(reader: asyncio.StreamReader, session: Session, linger_s: float)
         finishing.cancel()
 
 
-# ---- the process ----------------------------------------------------------------------------------------------------
-
-
 def _receive_files(link: socket.socket) -> list[int]:
-    """Wait for the descriptors of the client's standard error, and of the other files that its server inherits.
+    """Receive the client's stderr descriptor, followed by any others its server should inherit.
 
-    They come with the client's first byte. Raises ConnectionError if the client only checks that the daemon answers.
+    They arrive with the first byte. Raises ConnectionError if there are none, as with a liveness probe.
     """
     link.setblocking(True)
     _, descriptors, _, _ = socket.recv_fds(link, 1, 1 + MOST_FILES)
@@ -254,14 +257,15 @@ def _receive_files(link: socket.socket) -> list[int]:
 
 
 def main() -> None:
-    """`python -m epochfence.mcp_proxy.daemon CONFIG DESCRIPTOR [FOLDER]` writes `ready` or an error to DESCRIPTOR."""
+    """Run with the arguments `CONFIG STATUS_FD [STATE_DIR]`. Writes `ready` or a startup error to STATUS_FD."""
     if os.fork():
-        os._exit(0)  # the daemon leaves the process tree of its first client
+        # Detach from the client's process tree.
+        os._exit(0)
     os.setsid()
     path = Path(sys.argv[1])
     report_to = int(sys.argv[2])
     configure_logs()
-    # Look for the log's settings beside the config, wherever the client was started.
+    # Resolve the event log's settings relative to the config, regardless of the client's working directory.
     os.chdir(path.parent)
     try:
         config = read_config(path)
@@ -272,7 +276,8 @@ def main() -> None:
         report = str(error)
     try:
         os.write(report_to, report.encode())
-    except BrokenPipeError:  # the client was killed and may already start another daemon
+    except BrokenPipeError:
+        # The client was killed and may already be starting another daemon.
         return
     os.close(report_to)
     if report == "ready":
@@ -280,7 +285,7 @@ def main() -> None:
 
 
 async def _run(path: Path, config: Config, files: DaemonFiles, listener: socket.socket) -> None:
-    """Make the daemon inside the event loop, which it needs, and run it."""
+    """Create and run the daemon, whose constructor needs a running event loop."""
     await Daemon(path, config, files).run(listener)
 
 

@@ -1,16 +1,17 @@
-"""Paths such as `$.result.structuredContent.reference`. They name values for an undo, a key or a reading before the
-call.
+"""The JSONPath-like template language of the proxy config, e.g. `$.result.structuredContent.reference`.
 
-`$.arguments`: the arguments of the call. `$.meta`: its `_meta`. `$.result`: the tool's answer. `$.before`: the answer
-of the reading before the call.
+Templates build undo arguments, keys and resource names from a tool call. A path starts with one of these roots:
 
-A step is `.name`, `['any name']`, `[0]`, or `[*]` for each item. `.json` is the first text of a result that is JSON,
-and `.text` is all texts of a result as one, unless the result has such a name.
+- `$.arguments`, `$.meta`: the call's arguments and `_meta`.
+- `$.result`: the tool's result.
+- `$.before`: the result of the `before` tool, which reads the data that the call will overwrite.
 
-`{ "$each" = PATH, "$make" = TEMPLATE }` makes a list. The template is filled for each item under the path, which is
-`$.item` in it. `{ "$in" = PATH, "$match" = PATTERN }` is the part of a text that the pattern's first group matches.
+Each further segment is `.name`, `['any name']`, `[0]` or `[*]` (every item). On a tool result, `.json` parses the first
+JSON text block and `.text` joins all text blocks, unless the result has a field of that name. A trailing `?` makes a
+path optional: its key is omitted if there is no value. There are two operators:
 
-A path that ends with `?` is optional: if it has no value, its key is left out.
+- `{ "$each" = PATH, "$make" = TEMPLATE }` maps the template over a list, binding each element to `$.item`.
+- `{ "$in" = PATH, "$match" = PATTERN }` extracts the pattern's first capture group from a string.
 """
 
 import json
@@ -34,28 +35,26 @@ class _Missing:
 
 
 MISSING: Final = _Missing()
-"""The value is missing, or not known yet."""
+"""Sentinel for a value that is absent or not yet known. Distinct from None, which is JSON null."""
 
 _STEP = re.compile(r"\.([^\W\d][\w-]*)|\[(\d+|\*)\]|\['([^']+)'\]")
 
 
 class PathError(ValueError):
-    """The reason why a path is not valid."""
+    """A path has invalid syntax or an unknown root."""
 
 
 def is_path(value: object) -> bool:
-    """Whether a value of the config is a path."""
     return isinstance(value, str) and value.startswith("$.")
 
 
 def is_optional(value: object) -> bool:
-    """Whether a value of the config is a path that may have no value."""
     return is_path(value) and str(value).endswith("?")
 
 
 @lru_cache(maxsize=10_000)
 def steps_of(path: str) -> tuple[str, ...]:
-    """The steps of a path. Raises PathError."""
+    """Split a path into segments: `$.result.ids[0]` -> `("result", "ids", "0")`. Raises PathError."""
     steps = []
     position = 1
     while position < len(path.removesuffix("?")):
@@ -72,7 +71,7 @@ def steps_of(path: str) -> tuple[str, ...]:
 
 
 def parts_of(template: Any) -> Iterator[Any]:
-    """The template and every value in it."""
+    """Yield the template and all values nested in it, depth first."""
     yield template
     if isinstance(template, dict | list):
         for value in template.values() if isinstance(template, dict) else template:
@@ -80,19 +79,18 @@ def parts_of(template: Any) -> Iterator[Any]:
 
 
 def paths_in(template: Any) -> Iterator[str]:
-    """Every path in a template."""
     return filter(is_path, parts_of(template))
 
 
 def uses(template: Any, root: str) -> bool:
-    """Whether a template has a path that begins with `$.root`."""
+    """Return whether any path in the template starts with `$.<root>`."""
     return any(steps_of(path)[0] == root for path in paths_in(template))
 
 
 def fill(template: Any, roots: dict[str, Any]) -> Any:
-    """Replace the paths in a template by their values. Returns MISSING if a value is missing.
+    """Replace each path in the template with its value. Return MISSING if any required value is missing.
 
-    `roots` has a value for each first step of a path, such as "arguments" or "result".
+    `roots` maps root names, such as "arguments" or "result", to their values.
     """
     if is_path(template):
         return _walk(roots, steps_of(template))
@@ -120,7 +118,7 @@ def fill_each(template: Any, items: list[Any], roots: dict[str, Any]) -> Any:
 
 
 def _first_group(text: Any, pattern: str) -> Any:
-    """The part of a text that the pattern's first group matches. MISSING if it does not match, or is too slow."""
+    """Return the first capture group, or MISSING if there is no match or matching hits the CPU limit."""
     try:
         match = find(pattern, text) if isinstance(text, str) else None
     except TooSlowError:
@@ -129,7 +127,7 @@ def _first_group(text: Any, pattern: str) -> Any:
 
 
 def _walk(value: Any, steps: Sequence[str]) -> Any:
-    """The value that these steps lead to, or MISSING. In a tool's result, `json` and `text` read its texts."""
+    """Follow the path segments from `value`. Return MISSING if the path does not exist."""
     if not steps or value is MISSING:
         return value
     step = steps[0]
@@ -143,6 +141,7 @@ def _walk(value: Any, steps: Sequence[str]) -> Any:
         return MISSING
     if not isinstance(value, dict):
         return MISSING
+    # A dict with a `content` list is an MCP tool result, which has the virtual fields `json` and `text`.
     if step not in value and isinstance(value.get("content"), list):
         if step == "json":
             return _walk(json_in(value), rest)
@@ -152,12 +151,11 @@ def _walk(value: Any, steps: Sequence[str]) -> Any:
 
 
 def text_of(result: dict[str, Any]) -> str:
-    """All texts of a tool's result, as one."""
+    """Join the text blocks of a tool result."""
     return "\n".join(_texts(result))
 
 
 def _texts(result: dict[str, Any]) -> Iterator[str]:
-    """The texts of the parts in a tool's result."""
     content = result.get("content")
     for part in content if isinstance(content, list) else []:
         if isinstance(part, dict) and isinstance(part.get("text"), str):
@@ -165,12 +163,12 @@ def _texts(result: dict[str, Any]) -> Iterator[str]:
 
 
 def step(path: str, name: str) -> str:
-    """The path of the value `name` in the object at `path`."""
+    """Append a field name to a path, using bracket syntax if necessary."""
     return f"{path}.{name}" if re.fullmatch(r"[^\W\d][\w-]*", name) else f"{path}['{name}']"
 
 
 def json_in(result: dict[str, Any]) -> Any:
-    """The first text of a result that is JSON, parsed. MISSING if there is none."""
+    """Parse the first text block of a tool result that is valid JSON. Return MISSING if there is none."""
     for text in _texts(result):
         try:
             return json.loads(text)

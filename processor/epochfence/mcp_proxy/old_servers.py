@@ -1,7 +1,8 @@
-"""The servers that outlive their clients. One may hold a lock or a port that its successor needs.
+"""Tracks server processes that outlive their clients.
 
-A server that is being ended is waited for before its successor starts. One that still works on a fenced call runs on,
-because ending it would leave the effect unknown. The successor's client reads why it runs, and how to end it.
+When a client restarts, its previous server may still hold a lock or port that the new one needs. If the old server is
+shutting down, the daemon waits for it. If it is still running a fenced call, it is left alone, since killing it would
+leave the call's effect unknown. The new client then gets a notice explaining why it is running and how to kill it.
 """
 
 import asyncio
@@ -12,14 +13,14 @@ from epochfence.mcp_proxy.transport.session import Account, Session
 
 
 class OldServers:
-    """The server processes of one daemon."""
+    """The server processes of one daemon, by client session."""
 
     def __init__(self) -> None:
         self.pids: dict[Session, int] = {}
         self._closing: dict[Session, asyncio.Task[None]] = {}
 
     async def close(self, session: Session) -> None:
-        """End the server of a session."""
+        """Shut down the session's server."""
         closing = asyncio.create_task(session.close())
         if self.pids.pop(session, None) is not None:
             self._closing[session] = closing
@@ -27,12 +28,12 @@ class OldServers:
         await closing
 
     async def wait_for_closing(self, account: Account) -> None:
-        """Wait for the servers of this account that are being ended. That takes a few seconds at most."""
+        """Wait for this account's servers that are shutting down. This takes a few seconds at most."""
         if tasks := [task for old, task in self._closing.items() if old.account.lasting == account.lasting]:
             await asyncio.wait(tasks)
 
     def explain(self, session: Session) -> list[str]:
-        """A note on each server that still runs for a client whose successor this session may be."""
+        """Return a notice for each server still running a call for a previous client of the same account."""
         return [
             f"[epochfence] An earlier instance of this server (process {pid}) still runs, because its call of "
             f"{', '.join(old.running_tools)} has not answered. It is ended after `linger_s`, a minute by default. "
@@ -45,7 +46,7 @@ class OldServers:
         ]
 
     def annotate(self, session: Session, line: bytes, explained: set[str]) -> bytes:
-        """Add these notes to the session's first result of a tool, and to each error. `explained` has those it got."""
+        """Append the notices to every error response, and once to a successful tool result. Updates `sent_notices`."""
         notes = self.explain(session)
         answer = message_in(line) if notes else None
         if answer is None:
@@ -59,6 +60,6 @@ class OldServers:
         return to_line(result_notes.with_notes(answer, notes))
 
     async def explain_failed_start(self, session: Session) -> None:
-        """If a server has ended before its first answer, give its client an error that can carry the notes."""
+        """If the server exited before its first response, send the client an error for `annotate` to add notices to."""
         if session.first_request is not None and self.explain(session):
             await session.say(to_line(protocol_error(session.first_request, TRANSPORT_ERROR, "The server has ended.")))

@@ -1,7 +1,7 @@
-"""Matches the config's regular expressions within a time limit.
+r"""Matches user-supplied regular expressions under a CPU time limit.
 
-One daemon serves all clients of a config. A pattern such as `(\\w+\\s?)+$` backtracks for years on some texts, and
-would stop all of them.
+One daemon serves every client of a config, so catastrophic backtracking in a pattern such as `(\w+\s?)+$` would block
+them all.
 """
 
 import re
@@ -14,7 +14,6 @@ from epochfence.system.cpu_limit import cpu_limit
 log = Log()
 
 _LIMIT_S = 0.2
-"""Processor time for one match."""
 _HARD_TEXTS = (
     "The request could not be completed, because it failed again and again." * 2,
     "a" * 60 + "!",
@@ -23,14 +22,14 @@ _HARD_TEXTS = (
 
 
 def find(pattern: str, text: str, *, whole: bool = False) -> re.Match[str] | None:
-    """Search the text, or match all of it. Raises TooSlowError."""
+    """Like `re.search` or `re.fullmatch`, but raise TooSlowError at the CPU limit."""
     compiled = re.compile(pattern)
     with cpu_limit(_LIMIT_S):
         return compiled.fullmatch(text) if whole else compiled.search(text)
 
 
 def matches(pattern: str | None, text: str, *, whole: bool = False, if_slow: bool = False) -> bool:
-    """Whether there is a pattern and it matches. `if_slow`: the result if the pattern uses up its time."""
+    """Return whether the pattern is set and matches, or `if_slow` if matching hits the CPU limit."""
     try:
         return pattern is not None and find(pattern, text, whole=whole) is not None
     except TooSlowError:
@@ -40,7 +39,7 @@ def matches(pattern: str | None, text: str, *, whole: bool = False, if_slow: boo
 
 @lru_cache(maxsize=1_000)
 def is_slow(pattern: str) -> bool:
-    """Whether the pattern uses up its time on one of a few ordinary texts."""
+    """Return whether the pattern hits the CPU limit on sample texts that tend to trigger backtracking."""
     try:
         for text in _HARD_TEXTS:
             find(pattern, text)

@@ -1,11 +1,12 @@
-"""The process that a client starts in place of the real server. It is a pipe to the daemon, and starts the daemon if
-none runs.
+"""The stdio shim that an MCP client launches in place of the upstream server.
 
-A client may kill all its descendants without warning. So the daemon has its own session, and is no child of the pipe.
+It copies bytes to and from the proxy daemon over a Unix socket, starting the daemon if needed. A client may kill all
+its descendants without warning, so the daemon is detached from this process. The socket protocol:
 
-Besides lines of JSON, the two sides send a NUL, which never occurs in JSON. The pipe sends it when its input has ended,
-because the client may still read. The daemon sends it last, with the exit code. If the client asks for it (`says_why`),
-the reason follows the code.
+1. The pipe sends one byte carrying file descriptors, then a one-line JSON handshake.
+2. Both sides exchange newline-delimited MCP messages.
+3. At EOF on stdin, the pipe sends a NUL, which never occurs in JSON. It stays connected, as the client may still read.
+4. Finally the daemon sends a NUL, the exit code and, if the handshake set `says_why`, the failure reason.
 """
 
 import json
@@ -30,15 +31,16 @@ _CHUNK_BYTES = 1 << 16
 
 
 def attach(config: Path, *, observe: bool = False) -> int:
-    """Connect the client to the daemon until one of them ends. Returns the exit code.
+    """Relay between stdio and the daemon until either side closes, and return the exit code.
 
-    `observe`: do not fence this client's calls, and observe them for a draft of the config.
+    With `observe`, calls are not fenced, only recorded for drafting a config.
     """
     files = place_of(config).make()
     link = link_to_daemon(config, files, observe=observe)
     threading.Thread(target=_send_input, args=[link], daemon=True).start()
     threading.Thread(target=_leave_with_the_reader, daemon=True).start()
-    ending = b""  # the daemon's END and its exit code, which may come in two chunks
+    # END_MARKER and the exit code, which may arrive in separate chunks.
+    ending = b""
     with suppress(ConnectionError):
         while chunk := link.recv(_CHUNK_BYTES):
             chunk, end_mark, after_mark = chunk.partition(END)
@@ -61,17 +63,16 @@ def link_to_daemon(
     says_why: bool = False,
     passed: Mapping[str, object] | None = None,
 ) -> socket.socket:
-    """Connect to the daemon for one client. After this, the connection carries the protocol, line by line.
+    """Connect to the daemon, send the handshake, and return a socket ready for MCP messages.
 
-    With `says_why` the daemon sends the reason for a failure after its exit code. `passed`: the user and the token of a
-    client behind `--listen`.
+    `forwarded_user` holds the user name and token of an HTTP client (`--listen`).
     """
     try:
         directory = str(Path.cwd())
     except FileNotFoundError:
         raise UsageError("the working directory was deleted: start the client in another one") from None
     link = _daemon(config, files)
-    # The client gets the real server's errors, as without epochfence.
+    # Pass stderr (fd 2) so that the client sees the server's error output, as it would without the proxy.
     inherited = inherited_files()
     socket.send_fds(link, [b"\n"], [2, *inherited])
     # Clients pass secrets to their servers in the environment.
@@ -88,16 +89,15 @@ def link_to_daemon(
 
 
 def _write(chunk: bytes) -> None:
-    """Write all these bytes to the client, on standard output. End the process if the client has closed it."""
     while chunk:
         try:
             chunk = chunk[os.write(1, chunk) :]
         except BrokenPipeError:
-            os._exit(0)  # the client does not read any more: end as a server would after SIGPIPE
+            # The client stopped reading. Exit, as a server would on SIGPIPE.
+            os._exit(0)
 
 
 def _send_input(link: socket.socket) -> None:
-    """Copy standard input to the daemon, and send END after its last byte."""
     with suppress(OSError):
         while chunk := os.read(0, _CHUNK_BYTES):
             link.sendall(chunk)
@@ -105,18 +105,16 @@ def _send_input(link: socket.socket) -> None:
 
 
 def _leave_with_the_reader() -> None:
-    """End when the client stops reading. A killed client must not leave calls that look wanted."""
+    """Exit as soon as the client closes our stdout, so the daemon learns that nobody is waiting for its calls."""
     poll = select.poll()
+    # An empty event mask still reports errors and hangups.
     poll.register(1, 0)
     if any(event & (select.POLLERR | select.POLLHUP) for _, event in poll.poll()):
         os._exit(0)
 
 
-# ---- the daemon -------------------------------------------------------------------------------------------------
-
-
 def _daemon(config: Path, files: DaemonFiles) -> socket.socket:
-    """Connect to the daemon. If several clients start at once, one of them starts the daemon."""
+    """Connect under the start lock, so that only one of several concurrent clients starts the daemon."""
     with files.start_lock.open("w") as lock:
         wait_for_lock(lock)
         environment = client_environment.daemon_environment(config)
@@ -132,14 +130,15 @@ def _daemon(config: Path, files: DaemonFiles) -> socket.socket:
 
 
 def _start(config: Path, files: DaemonFiles, environment: dict[str, str]) -> RunningDaemon:
-    """Start the daemon, and wait until it accepts clients. Raises its error."""
+    """Start the daemon and wait until it is listening. Raises EpochfenceError if startup fails."""
     read_end, write_end = os.pipe()
     arguments = [str(config.resolve()), str(write_end), str(files.folder.absolute())]
     with files.log.open("ab") as log:
         parent = start_module(
             "epochfence.mcp_proxy.daemon", arguments, inherited=[write_end], stdout=log, stderr=log, env=environment
         )
-    parent.wait()  # it forks the daemon and ends
+    # The launcher exits right after forking the daemon.
+    parent.wait()
     os.close(write_end)
     with os.fdopen(read_end, "rb") as answer:
         report = answer.read()

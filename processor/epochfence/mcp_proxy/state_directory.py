@@ -1,4 +1,9 @@
-"""The directory of a config's daemon: its files, and its socket while it runs."""
+"""On-disk state of the MCP proxy daemons, under `$XDG_STATE_HOME/epochfence/mcp/`.
+
+Each config has a directory named after the digest of its path. Clients with different *contexts* (settings, resource
+limits, sandbox; see `client_environment`) need separate daemons, which use sibling directories named
+`<digest>.<random>`. In file names, `keeper` is the daemon and `door` is its Unix socket.
+"""
 
 import hashlib
 import json
@@ -17,11 +22,11 @@ from epochfence.text.input import at_home
 
 _SOCKET_PATH_MAX_BYTES = 100
 _TEMPORARY = "epochfence-"
-"""If the path of the socket would be too long, it gets a temporary directory with this prefix."""
+"""Unix socket paths have a length limit. A socket that would exceed it goes in a temporary directory instead."""
 
 
 class RunningDaemon(NamedTuple):
-    """The content of the file that a daemon writes when it accepts clients."""
+    """The contents of `keeper.json`, which a daemon writes once it is listening."""
 
     config: str
     pid: int
@@ -29,38 +34,35 @@ class RunningDaemon(NamedTuple):
 
     @property
     def is_alive(self) -> bool:
-        """Whether the daemon accepts clients."""
         with socket.socket(socket.AF_UNIX) as link:
             return link.connect_ex(self.socket) == 0
 
 
 class DaemonFiles:
-    """The directory of one config's daemon: `$XDG_STATE_HOME/epochfence/mcp/<digest of the config's path>`.
-
-    Further daemons of the config, for clients with another context, have a dot and a random part after the digest.
-    """
+    """The paths in one daemon's state directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.shared = folder.with_suffix("")
-        """The directory of the config's first daemon. It has the files that all of them use."""
+        """The directory of the config's first daemon, which also holds the files shared with its siblings."""
         self.start_lock = self.shared / "start.lock"
-        """Held by a client that looks for the daemon or starts one, and by a daemon that ends."""
+        """Held by a client while it finds or starts a daemon, and by a daemon while it shuts down."""
         self.log = folder / "keeper.log"
         self.bodies = folder / "bodies"
+        """Arguments and results too large for the event log."""
         self.servers = folder / "servers"
         self.observed = self.shared / "observed.json"
         self.proven = self.shared / "proven.json"
         self.warned = self.shared / "warned"
         self.other_tools = folder / "other_tools.json"
-        """The names of the tools that were finished without a table in the config."""
+        """Names of unconfigured tools that were fenced through `other_tools = "finish"`."""
         self.owed = folder / "owed.json"
         self._state = folder / "keeper.json"
         self._context = folder / "context"
         self._name = folder / "name"
 
     def make(self) -> "DaemonFiles":
-        """Create the directory for its owner only, because it may contain results of tools. Raises UsageError."""
+        """Create the directory with owner-only access, since it may hold tool results. Raises UsageError."""
         try:
             self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             self.start_lock.touch()
@@ -72,15 +74,16 @@ class DaemonFiles:
         return self
 
     def with_siblings(self) -> "list[DaemonFiles]":
-        """The directories of all daemons of the config."""
+        """Return the directories of all daemons for this config, including this one."""
         return [
             DaemonFiles(folder) for folder in [self.shared, *sorted(self.shared.parent.glob(f"{self.shared.name}.*"))]
         ]
 
     def claim(self, context: list[str]) -> "DaemonFiles":
-        """The directory of the daemon for a client with this `client_context.context_of`. Hold the start lock.
+        """Find or allocate the directory for a client's context. The caller must hold the start lock.
 
-        A daemon that has ended may have left open calls, so the next client of the same log takes its directory.
+        `context` is `[event log digest, full digest]`. Without an exact match, prefer the directory of an exited daemon
+        that used the same event log, so that any calls it left open are recovered.
         """
         siblings = self.with_siblings()
         for files in siblings:
@@ -96,19 +99,18 @@ class DaemonFiles:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether a daemon runs in this directory."""
         running = self.running()
         return running is not None and running.is_alive
 
     def running(self) -> RunningDaemon | None:
-        """The daemon that was started last. It may be dead."""
+        """Return the details of the most recently started daemon, which may have exited."""
         try:
             return RunningDaemon(**json.loads(self._state.read_text("utf-8")))
         except (OSError, ValueError, TypeError):
             return None
 
     def open_socket(self, config: Path) -> socket.socket:
-        """Listen for clients, and store the address for them. This removes the socket of a daemon that was killed."""
+        """Remove any stale socket, start listening, and publish the address for clients."""
         if (earlier := self.running()) is not None and not earlier.is_alive:
             self.remove_socket(Path(earlier.socket))
         address = self.folder / "door"
@@ -116,7 +118,8 @@ class DaemonFiles:
             address = Path(tempfile.mkdtemp(prefix=_TEMPORARY)) / "door"
         address.unlink(missing_ok=True)
         listener = socket.socket(socket.AF_UNIX)
-        listener.bind(str(address))  # only its owner can open the directory
+        # The directory's owner-only permissions restrict who can connect.
+        listener.bind(str(address))
         listener.listen(128)
         listener.setblocking(False)
         self.write_running(RunningDaemon(str(config), os.getpid(), str(address)))
@@ -131,11 +134,10 @@ class DaemonFiles:
                 address.parent.rmdir()
 
     def write_running(self, running: RunningDaemon) -> None:
-        """Store the data with which clients find this daemon."""
         replace_file(self._state, json.dumps(running._asdict()))
 
     def daemon_name(self) -> str:
-        """The daemon's name in the log: the host name and a random part. It is the same after a restart."""
+        """Return the daemon's name in the event log, `<hostname>-<random>`, which is stable across restarts."""
         try:
             return self._name.read_text("utf-8")
         except FileNotFoundError:
@@ -145,12 +147,12 @@ class DaemonFiles:
 
 
 def place_of(config: Path) -> DaemonFiles:
-    """The directory of the daemon of a config. Different paths to the same file give the same directory."""
+    """Return the state directory for a config. Different paths to the same file map to the same directory."""
     return DaemonFiles(_root() / hashlib.sha256(os.fsencode(config.resolve())).hexdigest()[:16])
 
 
 def all_places() -> Iterator[DaemonFiles]:
-    """The daemons' directories of all configs that this user has used on this machine."""
+    """Yield the primary state directory of each config this user has run on this machine."""
     root = _root()
     for folder in sorted(root.iterdir()) if root.is_dir() else []:
         if folder.is_dir() and not folder.suffix:
@@ -158,16 +160,15 @@ def all_places() -> Iterator[DaemonFiles]:
 
 
 def logins_folder() -> Path:
-    """The directory with the tokens of `epochfence mcp login`."""
+    """Return the directory where `epochfence mcp login` stores tokens."""
     return _root().with_name("mcp-logins")
 
 
 def written_configs_folder() -> Path:
-    """The directory with the configs that `epochfence mcp -- COMMAND` writes for itself."""
+    """Return the directory for configs generated by `epochfence mcp -- COMMAND`."""
     return _root().with_name("mcp-configs")
 
 
 def _root() -> Path:
-    """The directory that holds the directories of all daemons."""
     state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     return at_home(Path(state_home)) / "epochfence" / "mcp"

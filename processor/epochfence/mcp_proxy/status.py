@@ -1,4 +1,8 @@
-"""`epochfence mcp status`: the open calls of fenced tools, and the machines that made them."""
+"""Collects the data for `epochfence mcp status`: each config's open calls and whether its daemon is running.
+
+A call is open while it is running, being undone, or escalated to an operator. The field names of the two named tuples
+are the keys of the command's JSON output.
+"""
 
 import contextlib
 from collections.abc import Iterator
@@ -31,7 +35,7 @@ _STATES = {
 
 
 class OpenCall(NamedTuple):
-    """An open call. `by`: the machine that made it. Times are ms since 1970."""
+    """An open call. `since_ms` is when it was opened (Unix time), and `by` is the daemon that ran it."""
 
     call_id: str
     tool: str
@@ -39,27 +43,30 @@ class OpenCall(NamedTuple):
     by: str
     state: str
     waits: str | None = None
-    """Its undo waits for this: a daemon, a client of its account, or a sign-in."""
+    """What its undo is blocked on: a daemon, a client with the same account, or a sign-in."""
 
 
 class ConfigStatus(NamedTuple):
-    """Whether a config's daemon runs, and its open calls. `why` is the reason if the log does not answer."""
+    """The status of one config."""
 
     config: str
     keeper_runs: bool
+    """Whether a daemon is running."""
     calls: list[OpenCall]
     why: str | None
+    """The error message, if the config or the event log could not be read."""
 
 
 async def statuses(config: Path | None) -> list[ConfigStatus]:
-    """The states of all configs that were used on this machine, or of one config."""
+    """Fetch the status of one config or, given None, of every config used on this machine."""
     return [await _status_of(path, files) for path, files in _configs(config)]
 
 
 def _configs(config: Path | None) -> Iterator[tuple[Path, DaemonFiles]]:
-    """The path of a config and its daemon's directory: of the given config, or of each that still exists."""
+    """Yield the path and state directory of the given config, or of each previously used one that still exists."""
     if config is not None:
-        read_config(config)  # a wrong file raises UsageError
+        # Raises UsageError if the file is invalid.
+        read_config(config)
         yield config.resolve(), place_of(config)
         return
     for files in all_places():
@@ -69,13 +76,13 @@ def _configs(config: Path | None) -> Iterator[tuple[Path, DaemonFiles]]:
 
 
 async def _status_of(path: Path, files: DaemonFiles) -> ConfigStatus:
-    """The status of one config, from the log. If the log does not answer, the daemon's own file names the calls."""
+    """Fetch a config's status from the event log. If that is unavailable, fall back to the daemons' local files."""
     daemons = [sibling for sibling in files.with_siblings() if sibling.running() is not None]
     keeper_runs = any(daemon.is_in_use for daemon in daemons)
     owed = [(call, daemon) for daemon in daemons for call in owed_in(daemon)]
     try:
         server_name = read_config(path).server.name
-        # The daemon reads the settings beside its config, so this must do the same.
+        # Resolve settings relative to the config, as the daemon does.
         with contextlib.chdir(path.parent):
             async with timeout(_LOG_S):
                 calls = await _in_log(server_name, {call.call_id: call.waits for call, _ in owed})
@@ -95,14 +102,14 @@ async def _status_of(path: Path, files: DaemonFiles) -> ConfigStatus:
 
 
 def _left_behind(call: OpenCall) -> OpenCall:
-    """A call of a daemon that has ended, with words that say so. Nothing happens to it until the next daemon starts."""
+    """Update the displayed state of a call whose daemon has exited. It is stalled until the next daemon starts."""
     if call.state not in _WITHOUT_A_DAEMON:
         return call
     return call._replace(state=_WITHOUT_A_DAEMON[call.state], waits=_START_A_CLIENT)
 
 
 async def _in_log(server: str, waiting: dict[str, str | None]) -> list[OpenCall]:
-    """The open calls of a server's tools in the log, oldest first. `waiting`: call_id -> what its undo waits for."""
+    """Fetch the open calls to a server's tools from the event log, oldest first."""
 
     def is_open(record: CallRecord) -> bool:
         return not record.closed and record.tool.startswith(f"{server}/")

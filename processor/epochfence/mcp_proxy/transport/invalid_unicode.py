@@ -1,7 +1,8 @@
-"""Carries text that is no valid Unicode through the SDK's transports for HTTP, which refuse it.
+r"""Passes lone UTF-16 surrogates through the MCP SDK's HTTP transports, which reject them.
 
-JavaScript writes half of an emoji as `\\ud83c`. Such a line passes over stdio, so it must pass over HTTP too. Each half
-is replaced by a *mask* of plain letters before the SDK gets the line, and the mask is replaced by the half afterwards.
+JavaScript serializes half an emoji as `\ud83c`. Such JSON works over stdio, so it must work over HTTP too. Before the
+SDK sees a message, each lone surrogate is masked as ASCII text (`epochfence-<random>-d83c`). It is restored on the way
+out.
 """
 
 import re
@@ -12,7 +13,7 @@ from typing import Final
 from epochfence.mcp_proxy.transport import messages
 
 _MASK: Final = b"epochfence-" + secrets.token_hex(6).encode() + b"-"
-"""The start of each mask. It is random, so that no sender's text has it."""
+"""Random, so that it cannot collide with message content."""
 _ESCAPES: Final = re.compile(
     rb"\\\\"  # an escaped backslash
     rb"|\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"  # a whole pair
@@ -21,7 +22,7 @@ _ESCAPES: Final = re.compile(
 
 
 def masked(text: bytes) -> bytes:
-    """JSON with a mask for each half of a pair. Bytes that are no UTF-8 become U+FFFD, as in any client's decoder."""
+    """Mask lone surrogate escapes in JSON. Invalid UTF-8 becomes U+FFFD, as it would in a client's decoder."""
     if not text.isascii():
         text = text.decode("utf-8", "replace").encode()
     if b"\\ud" not in text and b"\\uD" not in text:
@@ -30,21 +31,20 @@ def masked(text: bytes) -> bytes:
 
 
 def _mask_of(escape: re.Match[bytes]) -> bytes:
-    """The mask for an escape that is half of a pair. Any other escape stays as it is."""
     return escape[0] if escape["half"] is None else _MASK + escape["half"]
 
 
 def unmasked(text: bytes) -> bytes:
-    """JSON with the halves in place of their masks."""
     return text.replace(_MASK, b"\\u")
 
 
 async def masked_stream(chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-    """A body with masks. It is cut after quotes and line ends, because no escape and no character goes on there."""
+    """Mask a streamed body. Split only after quotes and newlines, so no escape or UTF-8 sequence is cut in two."""
     rest = bytearray()
     async for chunk in chunks:
         end = max(chunk.rfind(b'"'), chunk.rfind(b"\n"), chunk.rfind(b"\r")) + 1
-        if end or len(rest) > messages.MESSAGE_MAX_BYTES:  # the reader refuses a message over the limit
+        # Also flush an oversized buffer. A bad split is harmless then, because the reader rejects the message.
+        if end or len(rest) > messages.MESSAGE_MAX_BYTES:
             yield masked(bytes(rest) + chunk[:end])
             rest.clear()
         rest += chunk[end:]

@@ -1,6 +1,8 @@
-"""`epochfence mcp serve --listen`: serves MCP clients over streamable HTTP.
+"""The HTTP listener: `epochfence mcp serve --listen` serves MCP clients over streamable HTTP.
 
-This module decides who may enter. `listen_sessions` and `listen_requests` serve the two kinds of clients. Needs
+This module handles access control, then dispatches to `listen_sessions` (MCP up to 2025-11-25) or `listen_requests`
+(the sessionless MCP 2026-07-28). Both relay to the proxy daemon. Clients authenticate either with one shared token,
+`EPOCHFENCE_MCP_TOKEN`, or with their own tokens, which the upstream server validates (`listen_users`). Requires
 `epochfence[mcp-http]`.
 """
 
@@ -51,10 +53,10 @@ _ORIGIN: Final = re.compile(r"[a-z][\w+.-]*://[^/\s]+", re.IGNORECASE)
 
 
 class HttpClients:
-    """An ASGI application at `/mcp`.
+    """The ASGI application that serves `/mcp`.
 
-    `token`: the bearer token that every request must have, or None. `public_url`: the URL that clients use, if a proxy
-    stands in front. `origins`: more origins whose requests are accepted.
+    `token` is the shared bearer token, if any. `public_url` is the external URL when running behind a reverse proxy.
+    `origins` lists additional allowed `Origin` values.
     """
 
     def __init__(
@@ -70,7 +72,8 @@ class HttpClients:
         self._config = config
         self._host = host
         self._public_url = public_url
-        self._token = token or None  # the variable may be empty
+        # Treat an empty environment variable as unset.
+        self._token = token or None
         self._security = _security(host, public_url, origins, has_token=self._token is not None)
         connect = partial(open_link, config, observe=observe)
         self._sessions = Sessions(connect)
@@ -78,12 +81,12 @@ class HttpClients:
         self._users: Users | None = None
         self._read_version: object = None
         self._guarded_url: str | None = None
-        """The URL of a server that was seen to ask for tokens itself."""
+        """The upstream URL verified at startup to require tokens. Set if that is the listener's only protection."""
 
     def users(self) -> Users | None:
-        """The users, if their own tokens pass through to the server. Raises EpochfenceError if the config is wrong.
+        """Return the authenticator for clients' own tokens, or None if those are not forwarded upstream.
 
-        The config is read again whenever its file has changed.
+        Reloads the config if the file has changed. Raises EpochfenceError if it is invalid.
         """
         if self._token is not None:
             return None
@@ -91,6 +94,7 @@ class HttpClients:
             stat = self._config.stat()
             version: object = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
         except OSError:
+            # Force a reload, so that `read_config` reports the error.
             version = object()
         if version != self._read_version:
             server = read_config(self._config).server
@@ -116,7 +120,6 @@ class HttpClients:
         self._guarded_url = users.url
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        """Handle one HTTP request."""
         request = Request(scope, receive)
         try:
             response = await self._refusal(request) or await self._serve(request, send)
@@ -126,7 +129,7 @@ class HttpClients:
             await response(scope, receive, send)
 
     async def _refusal(self, request: Request) -> Response | None:
-        """A refusal for a web page that must not reach this machine, or for a client without the token, or None."""
+        """Check the Host and Origin headers, the path and the shared token. Return an error response, or None."""
         refused: Response | None = await self._security.validate_request(request)
         if refused is not None:
             return refused
@@ -140,9 +143,9 @@ class HttpClients:
         return None
 
     async def _serve(self, request: Request, send: Send) -> Response | None:
-        """Give an admitted request to its session, or to the requests without one.
+        """Identify the user and route the request to the handler for its protocol version.
 
-        Returns the response that is still to be sent, or None if a session has sent it.
+        Return the response to send, or None if the session handler has already sent one.
         """
         content = await _content_of(request)
         if isinstance(content, Response):
@@ -155,7 +158,9 @@ class HttpClients:
         except EpochfenceError as error:
             if "id" in body and (is_sessionless or body.get("method") == "initialize"):
                 return refusal(200, TRANSPORT_ERROR, str(error), body["id"])
-            users = self._users  # open sessions go on while a user edits the config
+            # Keep existing sessions working while the config is temporarily invalid.
+            users = self._users
+        # The config now points to a server that was never verified to require tokens.
         if self._guarded_url is not None and (users is None or users.url != self._guarded_url):
             return refusal(503, TRANSPORT_ERROR, "the config names another server now: start the command again")
         own_url = self._public_url or f"{request.url.scheme}://{request.url.netloc}{PATH}"
@@ -171,7 +176,6 @@ class HttpClients:
         return None
 
     def close(self) -> None:
-        """End every session."""
         self._requests.close()
         self._sessions.close()
 
@@ -179,7 +183,10 @@ class HttpClients:
 def _security(
     host: str, public_url: str | None, origins: Sequence[str], *, has_token: bool
 ) -> TransportSecurityMiddleware:
-    """The check of Host and Origin. With a token, a proxy in front may have any host name. Raises UsageError."""
+    """Build the Host and Origin check that keeps untrusted web pages out. Raises UsageError.
+
+    With a shared token, Host is not checked, so a reverse proxy can use any host name.
+    """
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
             raise UsageError(f"{origin!r} is not an origin: write it without a path, as https://app.example.com")
@@ -195,12 +202,12 @@ def _security(
 
 
 def _is_for_metadata(request: Request) -> bool:
-    """Whether a request asks for the OAuth metadata, which a client reads before it has a token."""
+    """Return whether this requests the OAuth metadata, which clients fetch before they have a token."""
     return request.method == "GET" and f"{request.url.path}/".startswith(f"{METADATA_PATH}/")
 
 
 def _has_no_session(request: Request, body: Message) -> bool:
-    """Whether a request is of protocol 2026-07-28 or of an unknown one, by its header or by its body."""
+    """Return whether the header or body indicates MCP 2026-07-28 or an unknown protocol version."""
     version = request.headers.get(MCP_PROTOCOL_VERSION_HEADER)
     if version is not None and version not in HANDSHAKE_PROTOCOL_VERSIONS:
         return True
@@ -209,7 +216,7 @@ def _has_no_session(request: Request, body: Message) -> bool:
 
 
 async def _content_of(request: Request) -> tuple[bytes, Message] | Response:
-    """The body of a request and its message, or the response that refuses it."""
+    """Return the raw body and the parsed message, or an error response."""
     if request.method != "POST":
         return b"", {}
     if not request.headers.get("content-type", "").lower().startswith("application/json"):
@@ -235,7 +242,7 @@ async def _content_of(request: Request) -> tuple[bytes, Message] | Response:
 
 
 def _read_again(body: bytes, receive: Receive) -> Receive:
-    """A `receive` that starts again at the beginning of the body."""
+    """Wrap an ASGI `receive` so that it yields the already consumed body again."""
     unread = [{"type": "http.request", "body": body, "more_body": False}]
 
     async def again() -> Any:
@@ -257,7 +264,8 @@ def serve(
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65_535:
         raise UsageError(f"{address!r} is not an address: write HOST:PORT, as 127.0.0.1:8765")
-    logging.getLogger("mcp.server.streamable_http").setLevel(logging.CRITICAL + 1)  # its errors quote messages
+    # Silence the SDK's logger, whose errors include message contents.
+    logging.getLogger("mcp.server.streamable_http").setLevel(logging.CRITICAL + 1)
     clients = HttpClients(config, host, token, observe=observe, public_url=public_url, origins=origins)
     settings = uvicorn.Config(
         clients, host.strip("[]"), int(port), lifespan="off", log_config=None, timeout_graceful_shutdown=5
@@ -267,9 +275,11 @@ def serve(
         await clients.require_a_guard()
         try:
             await uvicorn.Server(settings).serve()
-        except SystemExit:  # uvicorn has printed the cause. Its exit code has another meaning here
+        except SystemExit:
+            # uvicorn has already logged the cause, and its exit code means something else in this CLI.
             raise UsageError(f"cannot listen at {address}: choose another address") from None
-        finally:  # the event loop must still run
+        finally:
+            # Close while the event loop is still running.
             clients.close()
 
     asyncio.run(run())

@@ -1,6 +1,7 @@
-"""The parts that both kinds of clients on HTTP share: a connection to the daemon, and the HTTP status of an error.
+"""The HTTP listener's connection to the proxy daemon, and helpers for building HTTP responses.
 
-Needs `epochfence[mcp-http]`.
+The listener (`--listen`) is a separate process that talks to the daemon over the socket protocol described in `pipe`.
+Used by both `listen_sessions` and `listen_requests`. Requires `epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -24,13 +25,13 @@ with extra("mcp-http"):
 Receive = Callable[[], Awaitable[Any]]
 Send = Callable[[Any], Awaitable[None]]
 Challenge = Callable[[str], str]
-"""Turns the server's header `WWW-Authenticate` into the one for a client."""
+"""Rewrites the upstream server's `WWW-Authenticate` header for the proxy's clients."""
 
 _HTTP_ERRORS: Final = range(400, 600)
 
 
 class User(NamedTuple):
-    """A client whose own token passes through to the server. `is_named`: the token says who its user is."""
+    """A client whose token is forwarded upstream. `is_named` is True if `user` comes from trusted JWT claims."""
 
     user: str
     authorization: str | None
@@ -38,39 +39,39 @@ class User(NamedTuple):
 
 
 class Link:
-    """A connection to the daemon. It belongs to this event loop."""
+    """A connection to the daemon, and through it to one upstream server. Bound to the current event loop."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
         self.why = "the server has ended"
-        """The error message for requests that still wait when the connection ends."""
+        """The error message for requests still pending when the connection closes."""
 
     async def send(self, message: Message) -> None:
-        """Send a message to the server."""
         with suppress(ConnectionError):
             self._writer.write(_json_of(message) + b"\n")
             await self._writer.drain()
 
     async def messages(self) -> AsyncIterator[Message]:
-        """The server's messages, until it ends. They have masks for halves of characters, which the SDK refuses."""
+        """Yield the server's messages until it exits. Lone surrogates are masked, because the SDK rejects them."""
         with suppress(ConnectionError):
             async for received in lines_of(self._reader):
                 line = _line_for(received)
                 if line.startswith(END):
-                    self.why = line[2:].decode("utf-8", "replace").strip() or self.why  # after the exit code
+                    # The reason follows the marker byte and the one-digit exit code.
+                    self.why = line[2:].decode("utf-8", "replace").strip() or self.why
                     return
                 with suppress(ValueError, RecursionError):
                     if isinstance(message := json.loads(masked(line)), dict):
                         yield message
 
     def close(self) -> None:
-        """Close the connection, because the client has gone."""
+        """Close the connection, which tells the daemon that the client has left."""
         self._writer.close()
 
 
 def _line_for(received: bytes | LongLine) -> bytes:
-    """The line itself, or the error that takes the place of an answer over the limit."""
+    """Return a normal line unchanged, an error for an oversized response, or `b""` for any other oversized line."""
     if isinstance(received, LongLine):
         _, onward = received.errors("server")
         return onward or b""
@@ -89,29 +90,28 @@ async def open_link(config: Path, user: User | None, *, observe: bool = False) -
 
 
 def _json_of(message: Message) -> bytes:
-    """A message as JSON in UTF-8. Escapes could triple its length, and so exceed the limit."""
+    """Encode as UTF-8 JSON without ASCII escaping, which could triple the size and exceed the message limit."""
     return unmasked(json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode("utf-8", "backslashreplace"))
 
 
 def json_response(message: Message, status: int = 200, headers: dict[str, str] | None = None) -> Response:
-    """A message as the body of a response."""
     return Response(_json_of(message), status, headers, JSONResponse.media_type)
 
 
 def event_of(message: Message) -> bytes:
-    """A message as an event of a stream."""
     return b"event: message\ndata: " + _json_of(message) + b"\n\n"
 
 
 def refusal(status: int, code: int, text: str, request_id: Any = None) -> Response:
-    """An error of the protocol with an HTTP status."""
+    """Build an HTTP response containing a JSON-RPC error."""
     return json_response(protocol_error(request_id, code, text), status)
 
 
 def servers_refusal(answer: Message, challenge: Challenge | None) -> Response | None:
-    """The response for an error that the server gave as an HTTP status, or None.
+    """Turn an upstream authentication error or 429 back into an HTTP error. Return None for anything else.
 
-    Without `challenge` the token is not the client's. A 401 would then send the client to a sign-in that cannot help.
+    `rewrite_challenge` is None if the upstream token is not the client's own. Authentication errors are then not
+    converted, because they would prompt a sign-in that cannot help.
     """
     data = object_in(object_in(answer, "error"), "data")
     status = data.get("status")
@@ -124,6 +124,7 @@ def servers_refusal(answer: Message, challenge: Challenge | None) -> Response | 
         headers["WWW-Authenticate"] = challenge(str(data["challenge"]))
     elif status == 429 and str(data.get("retry_after", "")).isdecimal():
         headers["Retry-After"] = str(data["retry_after"])
-    elif status != 429:  # a client would take a 404 for the end of its session, and may repeat a call after a 5xx
+    # Hide other statuses: a client would treat a 404 as an expired session, and might retry a call after a 5xx.
+    elif status != 429:
         return None
     return json_response(answer, status, headers)

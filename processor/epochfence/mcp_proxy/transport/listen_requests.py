@@ -1,7 +1,10 @@
-"""Requests on HTTP without a session (protocol 2026-07-28). Those with the same token share a connection to the daemon.
+"""Serves HTTP clients of the sessionless protocol, MCP 2026-07-28.
 
-The SDK's transport for this protocol only serves the SDK's own server, so only its checks are used here. Needs
-`epochfence[mcp-http]`.
+`listen` routes requests here. Requests with the same token are multiplexed over one connection to the proxy daemon. The
+HTTP response is plain JSON if the result arrives first, or an SSE stream if a notification or keep-alive precedes it.
+
+The SDK's transport for this protocol works only with the SDK's own server, so only its validation helpers are reused.
+Requires `epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -66,13 +69,12 @@ with extra("mcp-http"):
 log = Log()
 
 IDLE_S = 1800.0
-"""After this time without a request, a connection to the daemon is closed, and its server ends."""
+"""An idle daemon connection is closed after this long, which stops its upstream server."""
 LINKS = 200
-"""The largest number of tokens that are served at a time."""
 PING_S = 15.0
-"""A silent stream gets a comment this often. A proxy in front would close it, and so cancel the call."""
+"""SSE keep-alive interval. A reverse proxy would close a silent stream, which cancels the call."""
 _SCHEMAS_S = 30.0
-"""The time for which the list of tools is trusted, and the longest wait for it."""
+"""Also used as the timeout for fetching the schemas."""
 _SWEEP_S = 1.0
 _PING: Final = b": ping\n\n"
 _LOG_LEVEL: Final = "io.modelcontextprotocol/logLevel"
@@ -81,14 +83,14 @@ _STREAM_HEADERS: Final = {"Cache-Control": "no-cache, no-transform", "X-Accel-Bu
 
 @dataclass(eq=False, kw_only=True)
 class _StreamedRequest(RenamedRequest):
-    """`messages`: the server's messages about the request. None in it means that the connection has ended."""
+    """An open request with a queue of related server messages. None is queued when the connection closes."""
 
     wants_logs: bool
     messages: "asyncio.Queue[Message | None]" = field(default_factory=asyncio.Queue)
 
 
 class _SharedLink:
-    """A connection to the daemon for many requests. Each request gets a new id for the server."""
+    """A daemon connection shared by many requests, whose ids are remapped to avoid collisions."""
 
     def __init__(self, connect: Connect, user: User | None) -> None:
         self._connect = connect
@@ -103,11 +105,10 @@ class _SharedLink:
 
     @property
     def idle_s(self) -> float:
-        """The time since the last request has ended."""
+        """Seconds since the last request completed, or 0 while in use."""
         return 0 if self._open or self._opening.locked() else time.monotonic() - self._active_s
 
     async def _open_link(self) -> Link:
-        """The connection to the daemon. The first request opens it, and so does the first one after it has ended."""
         async with self._opening:
             if self._link is None:
                 self._link = await self._connect(self._user)
@@ -115,7 +116,7 @@ class _SharedLink:
             return self._link
 
     async def _read(self, link: Link) -> None:
-        """Put each of the server's messages into the queue of its request. At the end, wake all requests that wait."""
+        """Route each server message to its request's queue. When the connection closes, wake all pending requests."""
         try:
             async for message in link.messages():
                 self._has_answered = True
@@ -133,9 +134,10 @@ class _SharedLink:
                 request.messages.put_nowait(None)
 
     def _request_of(self, message: Message) -> _StreamedRequest | None:
-        """The request that a server's message belongs to.
+        """Find the request that a server message belongs to.
 
-        Over stdio a log message does not say it. If several open requests want logs, none of them gets the message.
+        Log messages from a stdio server do not identify one. They are dropped unless exactly one open request wants
+        logs.
         """
         if names_a_request(message):
             return self._open.about(message)
@@ -143,11 +145,11 @@ class _SharedLink:
         return wanting[0] if message["method"] == "notifications/message" and len(wanting) == 1 else None
 
     async def answers(self, request: Message) -> AsyncGenerator[Message | None, None]:
-        """Yield the server's messages about a request, and None after each silence. The answer comes last.
+        """Send a request and yield its related messages, ending with the response. Yield None when a ping is due.
 
-        If the caller stops earlier, the request is cancelled. Raises EpochfenceError if there is no daemon.
+        Closing the generator early cancels the request. Raises EpochfenceError if the daemon is unavailable.
         """
-        # A ping begins a stream, after which the client cannot get a 401. So wait longer while the daemon starts.
+        # The first ping commits to HTTP 200 and rules out a 401, so delay it while the daemon may still be starting.
         silence_s = PING_S if self._has_answered else 3 * PING_S
         link = await self._open_link()
         server_id = f"http-{secrets.token_hex(8)}"
@@ -181,16 +183,18 @@ class _SharedLink:
                 await link.send({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": params})
 
     async def wrong_header(self, request: Message, headers: Any) -> InboundLadderRejection | None:
-        """Compare the headers `Mcp-Param-*` of a call with the arguments that the tool's schema names for them."""
+        """Check a tool call's `Mcp-Param-*` headers against the arguments they mirror. Return None if they match."""
         params = request["params"]
         name = params.get("name")
         arguments = object_in(params, "arguments")
         if request["method"] == "tools/list":
-            self._listed_s = None  # the client may see a newer list than ours
+            # Invalidate the cache, since the client may be about to see newer schemas.
+            self._listed_s = None
         has_header = any(header.startswith(MCP_PARAM_HEADER_PREFIX.lower()) for header in headers)
         if request["method"] != "tools/call" or not isinstance(name, str) or not (arguments or has_header):
             return None
         is_fresh = self._listed_s is not None and time.monotonic() - self._listed_s < _SCHEMAS_S
+        # Also refresh before rejecting, in case the mismatch is due to an outdated schema.
         if not is_fresh or validate_mcp_param_headers(self._schemas.get(name), arguments, headers):
             with suppress(TimeoutError):
                 async with timeout(_SCHEMAS_S):
@@ -199,13 +203,14 @@ class _SharedLink:
         return validate_mcp_param_headers(self._schemas.get(name), arguments, headers)
 
     async def _list_schemas(self, meta: dict[str, Any]) -> dict[str, Any]:
-        """Ask the server for its tools, as the sender in `meta`. Returns the input schema of each tool by its name."""
+        """Fetch the input schemas by tool name, on behalf of the client described in `meta`."""
         schemas: dict[str, Any] = {}
         params: dict[str, Any] = {"_meta": meta}
         for _ in range(MAX_TOOL_PAGES):
             request = {"jsonrpc": "2.0", "id": 0, "method": "tools/list", "params": params}
             received = [message async for message in self.answers(request)]
-            result = object_in(received[-1] or {}, "result")  # the answer comes last
+            # The last message is the response.
+            result = object_in(received[-1] or {}, "result")
             if isinstance(result.get("tools"), list):
                 tools = [tool for tool in result["tools"] if isinstance(tool, dict)]
                 schemas |= {str(tool.get("name")): tool.get("inputSchema") for tool in tools}
@@ -216,13 +221,12 @@ class _SharedLink:
         return schemas
 
     def close(self) -> None:
-        """Close the connection."""
         if self._link is not None:
             self._link.close()
 
 
 class SessionlessRequests:
-    """All requests without a session of one address."""
+    """Handles a listener's sessionless requests, keeping one daemon connection per token."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
@@ -230,7 +234,7 @@ class SessionlessRequests:
         self._sweeping: asyncio.Task[None] | None = None
 
     async def answer(self, request: Request, body: Message, user: User | None, challenge: Challenge | None) -> Response:
-        """The response to one HTTP request. `body`: its message, which is empty if it has none."""
+        """Return the response to an HTTP request. `body` is the parsed message, or empty if there is none."""
         if (own_response := _without_the_server(request, body)) is not None:
             return own_response
         if (shared := self._shared_of(user)) is None:
@@ -251,7 +255,7 @@ class SessionlessRequests:
         return servers_refusal(first, challenge) or json_response(first, _status_of(first, body))
 
     def _shared_of(self, user: User | None) -> _SharedLink | None:
-        """The connection for a user's requests. At the limit the longest idle one is closed; None if all are in use."""
+        """Get or create the user's connection. At capacity, evict the longest idle, or return None if all are busy."""
         if user not in self._shared:
             if len(self._shared) >= LINKS:
                 idlest = max(self._shared, key=lambda other: self._shared[other].idle_s)
@@ -264,14 +268,13 @@ class SessionlessRequests:
         return self._shared[user]
 
     async def _sweep(self) -> None:
-        """Close the connections that were idle for too long. Ends when there are none."""
+        """Periodically close idle connections, until no connections remain."""
         while self._shared:
             await asyncio.sleep(_SWEEP_S)
             for user in [user for user, shared in self._shared.items() if shared.idle_s > IDLE_S]:
                 self._shared.pop(user).close()
 
     def close(self) -> None:
-        """Close all connections."""
         for shared in self._shared.values():
             shared.close()
         if self._sweeping is not None:
@@ -279,11 +282,11 @@ class SessionlessRequests:
 
 
 def _without_the_server(request: Request, body: Message) -> Response | None:
-    """The response to anything but a valid request, or None."""
+    """Return the response to a notification or invalid request, or None if the request should go upstream."""
     if request.method != "POST":
         return Response(status_code=405, headers={"Allow": "POST"})
     if "id" not in body and isinstance(body.get("method"), str):
-        # A client cancels by closing the connection, and there are no other notifications.
+        # Acknowledge and ignore: this protocol has no client notifications, and clients cancel by disconnecting.
         unknown = unsupported_protocol_version_rejection(request.headers.get(MCP_PROTOCOL_VERSION_HEADER, ""))
         return Response(status_code=202) if unknown is None else _rejected(unknown, None)
     try:
@@ -297,7 +300,6 @@ def _without_the_server(request: Request, body: Message) -> Response | None:
 
 
 def _rejected(rejection: InboundLadderRejection, request_id: Any) -> Response:
-    """The response for a request that the SDK's checks have refused."""
     answer = protocol_error(request_id, rejection.code, rejection.message)
     if rejection.data is not None:
         answer["error"]["data"] = rejection.data
@@ -305,19 +307,20 @@ def _rejected(rejection: InboundLadderRejection, request_id: Any) -> Response:
 
 
 def _status_of(answer: Message, request: Message) -> int:
-    """The HTTP status of a server's answer. The general codes mean 400 only if the request's `_meta` is malformed."""
+    """Map a JSON-RPC response to an HTTP status. Generic error codes map to 400 only if `_meta` is malformed."""
     code = object_in(answer, "error").get("code")
     if not isinstance(code, int) or fault_of(answer) is not None:
         return 200
     if code in (PARSE_ERROR, INVALID_REQUEST, INVALID_PARAMS):
         with suppress(ValidationError):
+            # `server/discover` needs no other parameters, so this validates `_meta` alone.
             methods.validate_client_request("server/discover", "2026-07-28", {"_meta": request["params"]["_meta"]})
             return 200
     return int(ERROR_CODE_HTTP_STATUS.get(code, 200))
 
 
 async def _first_of(answers: AsyncIterator[Message | None], receive: Receive) -> Message | None:
-    """The first item. If the client disconnects first, cancels the request and raises ConnectionAbortedError."""
+    """Return the first item. If the client disconnects first, cancel the request and raise ConnectionAbortedError."""
 
     async def hang_up() -> None:
         while (await receive())["type"] != "http.disconnect":
@@ -337,7 +340,7 @@ async def _first_of(answers: AsyncIterator[Message | None], receive: Receive) ->
 
 
 async def _events(first: Message | None, others: AsyncGenerator[Message | None, None]) -> AsyncIterator[bytes]:
-    """The body of a stream of server-sent events: an event for each message, and a ping for each None."""
+    """Yield an SSE event for each message and a keep-alive ping for each None."""
     async with aclosing(others):
         yield _PING if first is None else event_of(first)
         async for message in others:

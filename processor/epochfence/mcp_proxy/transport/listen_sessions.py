@@ -1,6 +1,9 @@
-"""Clients on HTTP with a session (up to protocol 2025-11-25), served by the SDK's transport.
+"""Serves HTTP clients that use MCP sessions (protocol versions up to 2025-11-25).
 
-Each session has its own connection to the daemon, and so its own server. Needs `epochfence[mcp-http]`.
+`listen` routes requests here. Each session pairs an SDK `StreamableHTTPServerTransport` with its own connection to the
+proxy daemon, and so has its own upstream server. The SDK responds to each request on an SSE *stream*, identified by the
+client's request id. Dropped and resumed streams are reported to the daemon, which needs to know whether a result
+reached the model. Requires `epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -48,23 +51,21 @@ log = Log()
 
 SESSION_HEADER: Final = "mcp-session-id"
 SESSIONS = 200
-"""The largest number of sessions."""
 IDLE_S = 1800.0
-"""A session ends after this time without a request."""
 LEFT_S = 60.0
-"""A session ends after this time if its client has closed its stream. Many clients leave without a DELETE."""
+"""The shorter idle timeout once a client has closed its stream. Many clients leave without sending DELETE."""
 IDLE_KEPT = 16
+"""Counts only sessions that have been idle for longer than `DISCONNECTED_TIMEOUT_S`."""
 LEFT_KEPT = 4
-"""The numbers of sessions that are kept at most: those that were silent for LEFT_S, and those whose client has left."""
 _RECONNECT_S = 5.0
-"""A client that has only lost its stream is back within this time."""
+"""Time for a client to resume a dropped stream before it counts towards `MAX_DISCONNECTED_SESSIONS`."""
 _SWEEP_S = 1.0
 _GREETING_S = 45.0
-"""The longest wait for the answer to `initialize`, which includes the start of the daemon."""
+"""Includes the time to start the daemon."""
 _HEAD_S = 5.0
-"""The longest time for which the head of a response waits for the server's 401."""
+"""How long to hold back response headers in case the upstream server returns 401."""
 _LAST_WORDS_S = 5.0
-"""The longest time in which clients read their last answers after the server has ended."""
+"""How long to wait for in-flight HTTP responses to finish."""
 _POLL_S = 0.02
 _RETRY_MS = 1_000
 _STREAMS = 100
@@ -76,7 +77,7 @@ _NO_SESSION = -32001
 
 
 class _Event(NamedTuple):
-    """A stored event of a stream. `number` counts the events of the whole session."""
+    """An SSE event kept for replay. `sequence` increases across all streams of the session."""
 
     number: int
     json: bytes
@@ -84,7 +85,7 @@ class _Event(NamedTuple):
 
 
 class _Stream:
-    """The newest events of one stream. `name` is the SDK's, and the random `key` begins the id of each event."""
+    """The most recent events of one stream. Event ids have the form `<event_id_prefix>-<sequence>`."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -94,12 +95,12 @@ class _Stream:
 
     @property
     def is_over(self) -> bool:
-        """Whether the stream has its request's answer, after which no event follows."""
+        """Whether the stream contains its request's response, which is always the last event."""
         return bool(self.events) and self.events[-1].is_answer
 
 
 class RecentEvents(EventStore):
-    """The last events of a session's streams, for a client that resumes one with `Last-Event-ID`."""
+    """Buffers a session's recent events, so that a client can resume a stream with `Last-Event-ID`."""
 
     def __init__(self) -> None:
         self._streams: dict[str, _Stream] = {}
@@ -107,18 +108,17 @@ class RecentEvents(EventStore):
         self._size_bytes = 0
 
     def forget(self, name: str) -> None:
-        """Forget a stream. The SDK names a stream by its request's id, and a client may use an id again."""
         if (stream := self._streams.pop(name, None)) is not None:
             self._size_bytes -= stream.size_bytes
 
     def stream_of(self, event_id: str) -> _Stream | None:
-        """The stream of an event, if it is still known."""
+        """Return the stream that an event id belongs to, or None if the id is malformed or the stream was evicted."""
         key, _, number = event_id.partition("-")
         is_number = number.isdecimal() and len(number) < 20
         return next((stream for stream in self._streams.values() if stream.key == key and is_number), None)
 
     async def store_event(self, stream_id: str, message: JSONRPCMessage | None) -> str:
-        """Keep an event of a stream, and return its id. Over the limits, the oldest ended streams are forgotten."""
+        """Store an event and return its id, evicting the oldest finished streams when over the limits."""
         stream = self._streams.get(stream_id) or self._streams.setdefault(stream_id, _Stream(stream_id))
         number = next(self._numbers)
         if message is not None:
@@ -137,7 +137,7 @@ class RecentEvents(EventStore):
         return f"{stream.key}-{number}"
 
     async def replay_events_after(self, last_event_id: str, send_callback: EventCallback) -> str | None:
-        """Send a stream's later events, also those that come meanwhile. Returns the stream's name if it goes on."""
+        """Replay later events, including any that arrive meanwhile. Return the stream id if it is still open."""
         stream = self.stream_of(last_event_id)
         if stream is None:
             return None
@@ -150,7 +150,7 @@ class RecentEvents(EventStore):
 
 
 class _HttpSession:
-    """A client with a session."""
+    """Relays between one client's SDK transport and its daemon connection."""
 
     def __init__(self, session_id: str, user: User | None, connect: Connect) -> None:
         self._connect = connect
@@ -159,42 +159,45 @@ class _HttpSession:
         self.user = user
         self.ready = asyncio.Event()
         self.why: str | None = None
-        """Why it could not begin, or has ended."""
+        """Set once the session has failed to start or its server has exited."""
         self.has_left = True
-        """Whether the client has closed its stream, or has never finished its greeting."""
+        """Whether the client has closed its stream or has not completed the handshake."""
         self._link: Link | None = None
         self._greeting: Message = {}
         self._renewing = asyncio.Lock()
         self._open: OpenRequests[RenamedRequest] = OpenRequests()
-        """Requests without an answer, by the ids that the server gets. Some clients give every request the id 1. If a
-        client uses an id again while its call runs, the new request would get the old answer. So the server gets new
-        ids."""
+        """In-flight requests, by server-side id.
+
+        Ids are remapped because some clients use id 1 for every request, so a new request could otherwise receive the
+        response to an earlier one.
+        """
         self._answered: deque[RenamedRequest] = deque(maxlen=_STREAMS)
-        """The newest answered requests. The fence must learn of a cancellation that has crossed an answer."""
+        """Kept so that a cancellation that crosses its response in flight can still be remapped for the fence."""
         self._request_count = 0
         self._open_connections = 0
         self._active_s = time.monotonic()
         self._first_messages: dict[str, asyncio.Future[Message]] = {}
-        """The first message for each request whose response is being sent."""
+        """For each request currently being served, a future for the server's first related message, by stream id."""
         self._turn = asyncio.Condition()
         self._readers: Counter[str] = Counter()
-        """The number of connections that read each stream, by the client's id of its request."""
+        """The number of HTTP connections reading each stream, by stream id."""
         self._is_away = False
-        """Whether the daemon was last told that the client is away."""
+        """The state last reported to the daemon."""
 
     @property
     def idle_s(self) -> float:
-        """The time since the last request. It is 0 while the client is connected, or while one of its calls runs."""
+        """Seconds since the last activity, or 0 while the client is connected or has a call running."""
         is_running = self._open and time.monotonic() - self._active_s < IDLE_S
         return 0 if self._open_connections or is_running else time.monotonic() - self._active_s
 
     async def renew(self, user: User | None) -> bool:
-        """Take the token of a request. Returns False if it belongs to another user than the session."""
+        """Switch to the request's token if it has changed. Return False if its user may not use this session."""
         if user is None or self.user is None:
             return user is self.user
         async with self._renewing:
             if user.authorization == self.user.authorization:
                 return True
+            # Two opaque tokens cannot be matched to users, so a change between them is assumed to be a refresh.
             is_comparable = self.user.authorization is not None and (user.is_named or self.user.is_named)
             if self._link is None or (is_comparable and user.user != self.user.user):
                 return False
@@ -207,9 +210,9 @@ class _HttpSession:
         return True
 
     async def _begin_again(self, user: User) -> bool:
-        """Move to a new connection, because the client has signed in. A connection belongs to one user.
+        """Move an anonymous session to a new daemon connection after sign-in. Return whether that succeeded.
 
-        Some servers ask for a token only when a tool is called. Returns whether the session can go on.
+        Some servers require a token only once a tool is called, and a daemon connection is bound to one user.
         """
         link = None
         has_moved = False
@@ -231,7 +234,7 @@ class _HttpSession:
         return has_moved
 
     async def handle(self, request: Request, send: Send, body: Message, challenge: Challenge | None) -> None:
-        """Handle one HTTP request."""
+        """Handle one HTTP request, and update the client's connection state."""
         self._open_connections += 1
         send = _without_masks(send)
         try:
@@ -245,7 +248,9 @@ class _HttpSession:
                 await self._resume(request, send)
             else:
                 await self.transport.handle_request(request.scope, request.receive, send)
-                if body.get("method") != "notifications/cancelled":  # a client may send this while it leaves
+                # A GET returns only when its stream closes. Other messages show that the client is still there, except
+                # a cancellation, which clients also send while shutting down.
+                if body.get("method") != "notifications/cancelled":
                     self.has_left = request.method == "GET"
         finally:
             self._open_connections -= 1
@@ -253,7 +258,7 @@ class _HttpSession:
             await self._tell_presence()
 
     async def _tell_presence(self) -> None:
-        """Tell the daemon if the client has dropped all its connections, or is back."""
+        """Notify the daemon when the client drops its last connection or reconnects."""
         is_away = not self._open_connections and (self.has_left or bool(self._open))
         if is_away != self._is_away and self._link is not None:
             self._is_away = is_away
@@ -261,7 +266,7 @@ class _HttpSession:
 
     @asynccontextmanager
     async def _reading(self, stream: str) -> AsyncIterator[None]:
-        """Count a connection that reads a stream. If the last one ends before the answer, tell the daemon."""
+        """Count a reader of the stream, and notify the daemon if the last one disconnects before the response."""
         self._readers[stream] += 1
         try:
             yield
@@ -271,21 +276,22 @@ class _HttpSession:
                 await self._tell_of_stream(stream, list(self._open), is_open=False)
 
     async def _tell_of_stream(self, stream: str, requests: list[RenamedRequest], *, is_open: bool) -> None:
-        """Tell the daemon whether the client reads a stream, if that belongs to one of these requests."""
+        """Report a dropped or resumed stream to the daemon, if it belongs to one of `requests`."""
         server_ids = [request.number for request in requests if str(request.client_number) == stream]
         if server_ids and self._link is not None:
             await self._link.send(stream_notice(server_ids[-1], is_open=is_open))
 
     async def _answer(self, request: Request, send: Send, client_id: str, challenge: Challenge | None) -> None:
-        """Let the SDK's transport answer one request. `client_id` is the id that the client has given it.
+        """Serve one JSON-RPC request through the SDK transport.
 
-        The transport finds answers by their ids, so a request waits while its id is in use. With `challenge`, the
-        response waits a moment for a 401 of the server.
+        The SDK routes responses by request id, so requests with the same id are served one at a time. If
+        `rewrite_challenge` is set, the response headers are delayed so that an upstream 401 can be passed on.
         """
         async with self._turn:
             await self._turn.wait_for(lambda: client_id not in self._first_messages)
             first = self._first_messages[client_id] = asyncio.get_running_loop().create_future()
         try:
+            # Discard the events of any earlier request with the same id.
             self._events.forget(client_id)
             head_s = _HEAD_S if self._greeting else _GREETING_S
             sending = send if challenge is None else _held_back(request, send, first, challenge, head_s)
@@ -297,18 +303,19 @@ class _HttpSession:
                 self._turn.notify_all()
 
     async def _resume(self, request: Request, send: Send) -> None:
-        """Serve a GET with `Last-Event-ID`: send the later events of its stream, and go on with the stream."""
+        """Serve a GET with `Last-Event-ID`: replay the missed events, then continue streaming."""
         stream = self._events.stream_of(request.headers["last-event-id"])
         if stream is None:
             gone = refusal(400, INVALID_REQUEST, "the stream of this Last-Event-ID is not kept any more")
             await gone(request.scope, request.receive, send)
             return
-        # The old connection may be dead without our knowledge. It would keep getting the stream's events.
+        # The old connection may be half-open, in which case it would keep consuming the stream's events.
         self.transport.close_sse_stream(stream.name)
         with suppress(TimeoutError):
             async with timeout(_LAST_WORDS_S), self._turn:
                 await self._turn.wait_for(lambda: stream.name not in self._first_messages)
-        # With a version, the SDK sends an empty event after the replay, and loses an event that comes meanwhile.
+        # Strip the version header. With it, the SDK sends an empty event after the replay and loses any event that
+        # arrives in between.
         headers = [header for header in request.scope["headers"] if header[0] != MCP_PROTOCOL_VERSION_HEADER.encode()]
         async with self._reading(stream.name):
             await self._tell_of_stream(stream.name, [*self._answered, *self._open], is_open=True)
@@ -316,7 +323,7 @@ class _HttpSession:
         self.has_left = not stream.is_over
 
     async def run(self) -> None:
-        """Pass on messages in both directions until one side ends."""
+        """Relay messages in both directions until either side closes."""
         self._link = await self._connect(self.user)
         try:
             async with self.transport.connect() as (incoming, outgoing):
@@ -335,7 +342,7 @@ class _HttpSession:
             self._link.close()
 
     async def _relay_to_server(self, incoming: Any, outgoing: Any) -> None:
-        """Pass on the client's messages. Its requests get new ids, and its cancellations name these."""
+        """Forward the client's messages, remapping the ids in requests and cancellations."""
         async for received in incoming:
             if not isinstance(received, SessionMessage):
                 continue
@@ -353,11 +360,12 @@ class _HttpSession:
                         break
             assert self._link is not None, "the session runs"
             await self._link.send(message)
-            if cancelled is not None:  # in this protocol only an answer ends a request's stream
+            # Only a response closes a request's stream, so synthesize one.
+            if cancelled is not None:
                 await outgoing.send(_error(cancelled.client_number, _CANCELLED, "the request was cancelled"))
 
     def _open_request(self, request: Message) -> Message:
-        """Enter a client's request into the table. Returns the request that the server gets."""
+        """Track a client request under a new id, and return the message to send upstream."""
         self._pop_request(request["id"])
         self._request_count += 1
         token = progress_token_of(request)
@@ -374,16 +382,16 @@ class _HttpSession:
         return opened.for_server(request)
 
     def _pop_request(self, client_number: object) -> RenamedRequest | None:
-        """Remove the open request with this id of the client, and return it."""
         for request in self._open:
             if request.client_number == client_number:
                 return self._open.pop(request.number)
         return None
 
     async def _relay_to_client(self, outgoing: Any) -> None:
-        """Pass on the server's messages until it ends. Then each request that still waits gets an error."""
+        """Forward the server's messages until it exits, then fail all pending requests."""
         link = None
-        while link is not self._link:  # it changes when a client signs in
+        # `_reconnect_as` replaces the connection when the client signs in.
+        while link is not self._link:
             link = self._link
             assert link is not None, "the session runs"
             await self._read(link, outgoing)
@@ -391,18 +399,20 @@ class _HttpSession:
         self.why = link.why
         with suppress(TimeoutError):
             async with timeout(_LAST_WORDS_S):
-                while self._first_messages:  # some may be on their way to us
+                # Repeat, because some requests may still be inside the SDK and not yet registered.
+                while self._first_messages:
                     for request in self._open.pop_all():
                         await outgoing.send(_error(request.client_number, TRANSPORT_ERROR, link.why))
                     await asyncio.sleep(_POLL_S)
 
     async def _read(self, link: Link, outgoing: Any) -> None:
-        """Pass on the messages of one connection to the daemon, each on the stream of its request."""
+        """Forward each message from one daemon connection on the stream of its related request."""
         async for message in link.messages():
             request = self._request_of(message)
             remove_request_key(message)
             if request is None:
-                if "method" in message:  # an answer is dropped: the client has used its id for another request
+                # Drop unmatched responses: the client has cancelled the request or reused its id.
+                if "method" in message:
                     await self._pass_on(message, None, outgoing)
                 continue
             if "method" not in message:
@@ -419,10 +429,11 @@ class _HttpSession:
                 return
 
     async def _pass_on(self, message: Message, client_number: Any, outgoing: Any) -> None:
-        """Give a message to the SDK's transport. `client_number`: the request whose stream gets it, or None."""
+        """Validate a message and hand it to the SDK, on the stream of `client_request_id` unless that is None."""
         try:
             parsed = jsonrpc_message_adapter.validate_python(message, by_name=False)
-        except ValidationError:  # it may hold anything: many servers print their log there
+        except ValidationError:
+            # Omit the content, which could be anything: many servers write their logs to stdout.
             log.warning("the server said something that is no message", is_answer="method" not in message)
             if "method" not in message:
                 await outgoing.send(_error(client_number, _INTERNAL, "the server's answer is no message"))
@@ -430,9 +441,10 @@ class _HttpSession:
         await outgoing.send(SessionMessage(parsed, ServerMessageMetadata(related_request_id=client_number)))
 
     def _request_of(self, message: Message) -> RenamedRequest | None:
-        """The request whose stream gets this message. Most messages do not say it.
+        """Choose the request whose stream should carry a server message.
 
-        A client need not have a stream of its own. So a question or a log message goes with the newest request.
+        Most messages do not identify a request, and the client may have no standalone GET stream. Server-initiated
+        requests and log messages therefore use the newest request's stream.
         """
         if names_a_request(message):
             return self._open.about(message)
@@ -443,12 +455,11 @@ class _HttpSession:
 
 
 def _error(request_id: Any, code: int, message: str) -> SessionMessage:
-    """A protocol error as the answer to a request, in the form that the SDK's transport takes."""
     return SessionMessage(jsonrpc_message_adapter.validate_python(protocol_error(request_id, code, message)))
 
 
 def _without_masks(send: Send) -> Send:
-    """A `send` that puts halves of characters back into the events of a stream. The SDK has only seen their masks."""
+    """Wrap an ASGI `send` to restore the lone surrogates that were masked for the SDK (see `invalid_unicode`)."""
 
     async def send_unmasked(part: Any) -> None:
         if part["type"] == "http.response.body" and part.get("more_body"):
@@ -461,9 +472,10 @@ def _without_masks(send: Send) -> Send:
 def _held_back(
     request: Request, send: Send, first: "asyncio.Future[Message]", challenge: Challenge, head_s: float
 ) -> Send:
-    """A `send` that puts the server's 401 in place of the stream, which the SDK begins before the server is asked.
+    """Wrap an ASGI `send` so that an upstream HTTP error, such as a 401, can replace the SDK's 200 response.
 
-    The head of the response waits up to `head_s` for `first`, the server's first message about the request.
+    The SDK starts its response before the request goes upstream. Hold back the headers until `first_message` arrives,
+    for up to `max_delay_s`.
     """
     is_replaced = False
 
@@ -481,7 +493,7 @@ def _held_back(
 
 
 class Sessions:
-    """All sessions of one address."""
+    """Creates, looks up and expires the sessions of one listener."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
@@ -492,9 +504,10 @@ class Sessions:
     async def handle(
         self, request: Request, send: Send, body: Message, user: User | None, challenge: Challenge | None
     ) -> None:
-        """Handle one HTTP request. `body`: its message, which is empty if it has none."""
+        """Route an HTTP request to its session. `body` is the parsed message, or empty if there is none."""
         if session_id := request.headers.get(SESSION_HEADER):
             session = self._sessions.get(session_id)
+            # The session is authenticated, but this request has no token.
             if session and session.user and session.user.authorization and user and not user.authorization:
                 unsigned = refusal(401, TRANSPORT_ERROR, "this session needs its token", body.get("id"))
                 unsigned.headers["WWW-Authenticate"] = challenge("") if challenge else "Bearer"
@@ -503,7 +516,8 @@ class Sessions:
             if session is None or not await session.renew(user):
                 await refusal(404, _NO_SESSION, "Session not found")(request.scope, request.receive, send)
                 return
-        elif body.get("method") != "initialize":  # a server is started only for a client that sends this
+        elif body.get("method") != "initialize":
+            # Each session starts a server, so create one only for `initialize`.
             status = 400 if request.method == "POST" else 405
             refused = refusal(status, INVALID_REQUEST, "a session begins with initialize", body.get("id"))
             if status == 405:
@@ -520,7 +534,7 @@ class Sessions:
         await session.handle(request, send, body, challenge)
 
     def _begin(self, user: User | None) -> _HttpSession:
-        """Make a session with a new id, and run it in a task. Its `ready` is set when it runs or has failed."""
+        """Create a session and run it in the background. Its `ready` event is set once it has started or failed."""
         session_id = secrets.token_hex(16)
         session = self._sessions[session_id] = _HttpSession(session_id, user, self._connect)
 
@@ -540,7 +554,7 @@ class Sessions:
         return session
 
     async def _sweep(self) -> None:
-        """End the sessions of clients that have left, and so their servers. A client that comes back gets a 404."""
+        """Periodically terminate expired and surplus sessions, stopping their servers. Returning clients get a 404."""
         while self._sessions:
             await asyncio.sleep(_SWEEP_S)
             ready = (session for session in self._sessions.values() if session.ready.is_set())
@@ -552,7 +566,6 @@ class Sessions:
                 await session.transport.terminate()
 
     def close(self) -> None:
-        """End every session."""
         for task in self._running:
             task.cancel()
         if self._sweeping is not None:

@@ -1,7 +1,8 @@
-"""Behind `--listen`, each client's own token passes through to a server behind a URL.
+"""Authenticates HTTP clients whose own bearer tokens are forwarded to the upstream server.
 
-The server alone judges a token. This module asks it, tells the users apart, and shows clients where to sign in. Needs
-`epochfence[mcp-http]`.
+Calls and undos belong to a user, so the listener (`--listen`) must know whose token it has. Only the upstream server
+can validate a token, so this module probes it with a harmless request and caches the outcome. It also republishes the
+server's OAuth metadata, which tells clients where to sign in. Requires `epochfence[mcp-http]`.
 """
 
 import re
@@ -24,7 +25,7 @@ with extra("mcp-http"):
 
 METADATA_PATH: Final = "/.well-known/oauth-protected-resource"
 TRUSTED_S = 300.0
-"""After this time the server is asked again about a token. The fence answers a repeated call without the server."""
+"""Tokens must be revalidated periodically, because the fence replays stored results without contacting the server."""
 _TOKENS = 10_000
 _ANSWER_S = 30.0
 _METADATA: Final = re.compile(r'resource_metadata\s*=\s*(?:"([^"]*)"|([^\s,]*))', re.IGNORECASE)
@@ -40,7 +41,7 @@ _GREET: Final = {
 
 
 class Users:
-    """The users of one server. `headers`: the config's headers."""
+    """Maps tokens to users for one upstream server. `headers` are the extra headers from the config."""
 
     def __init__(self, url: str, headers: dict[str, str]) -> None:
         self.url = url
@@ -49,7 +50,7 @@ class Users:
         self._metadata_url: str | None = None
 
     async def user_of(self, authorization: str | None, own_url: str) -> User | Response:
-        """The user of a header `Authorization`, or the response that refuses it. `own_url`: the proxy's URL."""
+        """Return the user for an `Authorization` header (anonymous if there is none), or an error response."""
         if not authorization:
             return User("", None)
         user, since_s = self._known.get(authorization, (None, 0))
@@ -65,10 +66,10 @@ class Users:
         return user_or_refusal
 
     async def _examine(self, authorization: str, known: User | None, own_url: str) -> User | Response:
-        """Ask the server about a token. Returns its user, or the response that refuses it. `known`: its user so far.
+        """Check a token against the server, and return its user or an error response.
 
-        Anybody can write claims. They count only if the server takes the token, and refuses a copy with another
-        signature. Otherwise each token is a user of its own.
+        JWT claims can be forged, so they are trusted only if the server accepts the token and rejects a copy with a
+        corrupted signature. Otherwise each token is treated as a separate user.
         """
         answer = await self._try(authorization)
         if answer.status_code in (401, 403):
@@ -78,6 +79,7 @@ class Users:
         if known is not None:
             return known
         _raise_if_unavailable(answer)
+        # A redirect may have turned the POST into a GET, whose success says nothing about the token.
         if (claims := claims_of(authorization)) and answer.is_success and answer.request.method == "POST":
             signed, _, signature = authorization.rpartition(".")
             copy = await self._try(f"{signed}.{'B' if signature[0] == 'A' else 'A'}{signature[1:]}")
@@ -87,7 +89,7 @@ class Users:
         return User(f"the user of the token {digest(authorization)}", authorization)
 
     async def _try(self, authorization: str | None) -> httpx2.Response:
-        """Send a request that has no effect, in the protocol that the server speaks. The body is not read."""
+        """Send a harmless request: a sessionless `tools/list`, falling back to `initialize` for older servers."""
         headers = self.headers | _ACCEPT | ({"Authorization": authorization} if authorization else {})
         async with _client(headers) as http:
             headers_of_list = {"MCP-Protocol-Version": "2026-07-28", "Mcp-Method": "tools/list"}
@@ -102,7 +104,7 @@ class Users:
     async def _post(
         self, http: httpx2.AsyncClient, request: dict[str, Any], headers: dict[str, str]
     ) -> httpx2.Response:
-        """Send a request, note the address of the OAuth metadata, and return the head of the response."""
+        """POST a request and record any OAuth metadata URL in the response. The body is not read."""
         async with http.stream(
             "POST", self.url, json={"jsonrpc": "2.0", "id": 1, **request}, headers=headers
         ) as answer:
@@ -110,13 +112,13 @@ class Users:
             return answer
 
     async def are_asked_for_tokens(self) -> bool:
-        """Whether the server refuses a client without a token. False if it cannot be reached."""
+        """Return whether the server responds with 401 to an anonymous request. False if it is unreachable."""
         with suppress(httpx2.HTTPError):
             return bool((await self._try(None)).status_code == 401)
         return False
 
     def _learn_metadata_url(self, challenge: str) -> None:
-        """Take the metadata's URL from a header `WWW-Authenticate`, if it is HTTPS or of the server's origin."""
+        """Record the metadata URL from a `WWW-Authenticate` header, if it uses HTTPS or the server's origin."""
         if match := _METADATA.search(challenge):
             with suppress(ValueError):
                 url = urljoin(self.url, match[1] or match[2] or "")
@@ -124,9 +126,9 @@ class Users:
                     self._metadata_url = url
 
     def challenge(self, own_url: str, header: str) -> str:
-        """The server's header `WWW-Authenticate`, with our address for its metadata.
+        """Rewrite the server's `WWW-Authenticate` header to point at the proxy's copy of the metadata.
 
-        A client refuses metadata that names another address than the one that it has called.
+        Clients reject metadata whose `resource` differs from the URL they called.
         """
         self._learn_metadata_url(header)
         address = urlsplit(own_url)
@@ -137,26 +139,28 @@ class Users:
         return f"{header}{', ' if '=' in header else ' '}{ours}"
 
     async def metadata(self, own_url: str) -> Response:
-        """The server's Protected Resource Metadata (RFC 9728), with our address as the resource."""
+        """Return the server's Protected Resource Metadata (RFC 9728), with the proxy's URL as the resource."""
         origin = _origin(self.url)
         if self._metadata_url is None:
+            # Provoke a 401 to discover the metadata URL.
             await self.are_asked_for_tokens()
         usual = [f"{origin}{METADATA_PATH}{urlsplit(self.url).path.rstrip('/')}", f"{origin}{METADATA_PATH}"]
         async with _client({}) as http:
             for url in filter(None, [self._metadata_url, *usual]):
                 if "authorization_servers" in (document := await _document(http, url)):
-                    document.pop("signed_metadata", None)  # it names the server's own address
+                    # The signed copy still contains the upstream URL.
+                    document.pop("signed_metadata", None)
                     return json_response(document | {"resource": own_url})
             if "issuer" in await _document(http, f"{origin}/.well-known/oauth-authorization-server"):
-                return json_response({"resource": own_url, "authorization_servers": [origin]})  # protocol 2025-03-26
+                # MCP 2025-03-26 has no resource metadata: the server's origin is its authorization server.
+                return json_response({"resource": own_url, "authorization_servers": [origin]})
         return Response("the server has no metadata for OAuth\n", 404)
 
 
 def _client(headers: dict[str, str]) -> httpx2.AsyncClient:
-    """An HTTP client with these headers. It follows redirects only within an origin."""
+    """Create a client that follows only same-origin redirects, because the headers may contain secrets."""
 
     async def stay(response: httpx2.Response) -> None:
-        """Headers of the config may be secrets, so a redirect is followed only within an origin."""
         here = str(response.url)
         if response.has_redirect_location and _origin(urljoin(here, response.headers["location"])) != _origin(here):
             raise httpx2.TooManyRedirects("a redirect to another origin")
@@ -171,13 +175,13 @@ def _client(headers: dict[str, str]) -> httpx2.AsyncClient:
 
 
 def _raise_if_unavailable(answer: httpx2.Response) -> None:
-    """Raise HTTPStatusError after a 429 or a 5xx. An outage must not turn a user into another one."""
+    """Raise HTTPStatusError on 429 or 5xx, so that an outage cannot change which user a token maps to."""
     if answer.status_code == 429 or answer.is_server_error:
         answer.raise_for_status()
 
 
 async def _document(http: httpx2.AsyncClient, url: str) -> dict[str, Any]:
-    """The JSON object at a URL. Empty if it cannot be fetched, or is no object."""
+    """Fetch a JSON object. Return an empty dict on any failure."""
     with suppress(httpx2.HTTPError, httpx2.InvalidURL, ValueError, RecursionError):
         document = (await http.get(url)).raise_for_status().json()
         if isinstance(document, dict):

@@ -1,6 +1,7 @@
-"""`epochfence mcp login` and `logout`: OAuth for a server behind a URL, by the SDK's client.
+"""Implements `epochfence mcp login` and `logout` using the MCP SDK's OAuth client.
 
-Needs `epochfence[mcp-http]`.
+Login runs the browser flow for an upstream HTTP server and stores the tokens on disk, where the proxy daemon reads and
+refreshes them. Requires `epochfence[mcp-http]`.
 """
 
 import os
@@ -26,12 +27,12 @@ with extra("mcp-http"):
 
 
 def _auth_here(server: ServerConfig) -> UserAuth:
-    """The SDK's OAuth client for a server, with the client's secret from this process's environment."""
+    """Create the OAuth client, expanding `${NAME}` in the client secret from this process's environment."""
     return auth_of(server, secret_for(server, Greeting(dict(os.environ), ".")))
 
 
 def server_named(target: str) -> ServerConfig:
-    """The server in a config file, or the server at a URL. Raises UsageError if it cannot have a login."""
+    """Resolve a URL or config path to a server. Raises UsageError unless it is a valid HTTP server."""
     if target.startswith(("http://", "https://")):
         try:
             return ServerConfig(name="server", url=target)
@@ -44,7 +45,7 @@ def server_named(target: str) -> ServerConfig:
 
 
 async def sign_in(server: ServerConfig) -> str:
-    """Let the user sign in with a browser, and store the tokens. Returns the user. Raises EpochfenceError."""
+    """Run the browser sign-in, store the tokens, and return the user's name. Raises EpochfenceError."""
     if has_own_authorization(server):
         raise UsageError("`headers` has `Authorization`, so a login would not be used: remove that header first")
     login = login_of(server)
@@ -52,7 +53,8 @@ async def sign_in(server: ServerConfig) -> str:
     try:
         login.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         challenge = _challenge_for(server, login.wanted_scopes)
-        login.forget_wanted_scopes()  # a scope that the provider refuses must not make every later login fail
+        # Clear these first, so that a scope the provider rejects cannot break every later login.
+        login.forget_wanted_scopes()
         await authorize_in_browser(auth, challenge)
         tokens = await auth.get_tokens()
         assert tokens is not None, "they were stored a moment ago"
@@ -72,14 +74,14 @@ async def sign_in(server: ServerConfig) -> str:
 
 
 def _challenge_for(server: ServerConfig, scopes: list[str]) -> Challenge | None:
-    """The server's 403 for these scopes. With it, the SDK asks for them besides those that the login has already."""
+    """Build an `insufficient_scope` challenge, which makes the SDK request these scopes on top of the existing ones."""
     if not scopes or server.url is None:
         return None
     return Challenge(server_url=server.url, params={"error": "insufficient_scope", "scope": " ".join(scopes)})
 
 
 async def sign_out(server: ServerConfig) -> bool | None:
-    """Delete the stored tokens. Returns whether the provider has also revoked them, or None if there were none."""
+    """Delete the stored tokens. Return whether the provider also revoked them, or None if nobody was signed in."""
     login = login_of(server)
     if not login.user:
         return None

@@ -1,7 +1,8 @@
-"""MCP's messages as lines of JSON: how they are read and written, their size limit, and the transports' own errors.
+"""MCP's JSON-RPC messages: line framing, lenient parsing, the size limit, and transport errors.
 
-The fence must tell these errors from a server's answers. After a refusal nothing has happened. After a lost answer the
-tool may have had its effect.
+When a request fails in transit, the proxy synthesizes an error response and tags it with a `TransportFault`. The tag
+lets the fence distinguish it from the server's own errors and decide whether to undo the call: a refused request had no
+effect, whereas one whose response was lost may have run.
 """
 
 import asyncio
@@ -15,21 +16,21 @@ from typing import Any, Final, NamedTuple, Protocol
 Message = dict[str, Any]
 OURSELVES = {"name": "epochfence", "version": "1"}
 OWN_ID = "epochfence-"
-"""The first part of the ids of our own requests."""
+"""Prefix for the ids of requests that the proxy itself sends."""
 METHOD_NOT_FOUND: Final = -32601
 INVALID_REQUEST: Final = -32600
 PARSE_ERROR: Final = -32700
 MESSAGE_MAX_BYTES = 256 << 20
-"""The longest message, in each direction."""
 VERSION_KEY: Final = "io.modelcontextprotocol/protocolVersion"
-"""A key in `_meta` of each request of protocol 2026-07-28."""
+"""The `_meta` key present in every request of MCP 2026-07-28, which has no `initialize` handshake."""
 SENDER_KEYS: Final = (VERSION_KEY, "io.modelcontextprotocol/clientCapabilities", "io.modelcontextprotocol/clientInfo")
-"""The keys in `_meta` that describe the sender of a request, in that protocol."""
+"""The `_meta` keys that describe the client in MCP 2026-07-28."""
 REQUEST_KEY: Final = "epochfence/request"
-"""A key in `_meta` of a log message on its way to `--listen`: the id of its request."""
+"""An internal `_meta` key that tells the HTTP listener which request a log message belongs to."""
 TRANSPORT_ERROR: Final = -32000
 
 _FAULT_KEY: Final = "epochfence/transport"
+# Oversized lines are never parsed. These patterns recover the id and message type from their first and last bytes.
 _EDGE_BYTES: Final = 1_024
 _ID: Final = rb'"id"\s*:\s*(-?\d{1,20}|"[^"\\]*")'
 _OTHER: Final = rb'"(?:jsonrpc|method)"\s*:\s*"[^"\\]*"'
@@ -39,29 +40,29 @@ _PARAMS_FIRST: Final = re.compile(rb'\A\s*\{\s*(?:(?:%s|%s)\s*,\s*)*"params"' % 
 
 
 class RealServer(Protocol):
-    """A real server."""
+    """The MCP server behind the proxy: a subprocess or an HTTP endpoint."""
 
     async def start(self) -> None:
         """Start the server. Raises ServerNotStartedError."""
 
     async def send(self, line: bytes) -> None:
-        """Send a message to the server. If it has ended, the message is dropped."""
+        """Send a message, or drop it if the server has exited."""
 
     def lines(self) -> AsyncIterator[bytes]:
-        """The server's messages, until it ends."""
+        """Yield the server's messages until it exits."""
 
     def end_input(self) -> None:
-        """Say that no more messages will come. The server may finish its work and end."""
+        """Signal that no more messages will be sent. The server may finish its work and exit."""
 
     async def close(self) -> None:
-        """End the server, and wait for its end."""
+        """Stop the server and wait for it to exit."""
 
 
 class TransportFault(StrEnum):
-    """The reason why a request has no answer of the server."""
+    """Why a request got no response from the server."""
 
     SIGN_IN = "sign-in"
-    """The server wants a token, or another one. The request did not run."""
+    """The token is missing or was rejected. The request did not run."""
     REFUSED = "refused"
     """The request did not run."""
     LOST = "lost"
@@ -71,26 +72,25 @@ class TransportFault(StrEnum):
 def fault_error(
     request_id: object, fault: TransportFault, text: str, code: int = TRANSPORT_ERROR, **data: Any
 ) -> dict[str, Any]:
-    """A transport's error as the answer to a request."""
     error = {"code": code, "message": text, "data": {**data, _FAULT_KEY: fault.value}}
     return {"jsonrpc": "2.0", "id": request_id, "error": error}
 
 
 def fault_of(message: dict[str, Any]) -> TransportFault | None:
-    """The fault in an answer. None if the answer is the server's own."""
+    """Return the fault that a response is tagged with, or None if the response came from the server."""
     named = object_in(object_in(message, "error"), "data").get(_FAULT_KEY)
     return next((fault for fault in TransportFault if fault == named), None)
 
 
 class ServerAnswer(NamedTuple):
-    """The real server's answer to a request, and the line that contained it."""
+    """A parsed response from the upstream server, with its raw line."""
 
     message: Message
     line: bytes
 
     @property
     def result(self) -> dict[str, Any]:
-        """The result. Empty for a protocol error."""
+        """The result object. Empty for an error response."""
         return object_in(self.message, "result")
 
     @property
@@ -100,22 +100,20 @@ class ServerAnswer(NamedTuple):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the transport has made this error, because the server's answer was lost. The request may have run."""
+        """Whether this is a synthesized error for a lost response. The request may have run."""
         return fault_of(self.message) is TransportFault.LOST
 
 
 def to_line(message: object) -> bytes:
-    """A message as one line of JSON."""
     return json.dumps(message, separators=(",", ":")).encode() + b"\n"
 
 
 def protocol_error(request_id: object, code: int, message: str) -> Message:
-    """A protocol error as the answer to a request."""
     return {"jsonrpc": "2.0", "id": request_id, "error": {"code": code, "message": message}}
 
 
 def message_in(line: bytes) -> Message | None:
-    """The message in a server's line, or None. Some servers also print log lines."""
+    """Parse a line of server output. Return None unless it is a JSON object: some servers also log to stdout."""
     with suppress(ValueError, RecursionError):
         message = parse_line(line)
         return None if not isinstance(message, dict) else message
@@ -135,7 +133,7 @@ def parse_line(line: bytes) -> Any:
 
 
 def _number(digits: str) -> float:
-    """Parse an integer of JSON. One with more digits than Python accepts becomes a float."""
+    """Parse a JSON integer, falling back to float if it exceeds Python's digit limit."""
     try:
         return int(digits)
     except ValueError:
@@ -143,47 +141,45 @@ def _number(digits: str) -> float:
 
 
 def is_id(value: object) -> bool:
-    """Whether a value can be the id of a request, or a progress token."""
+    """Return whether a value is usable as a request id or progress token."""
     return isinstance(value, str | int | float)
 
 
 def id_text(request_id: object) -> str:
-    """The text of an id, for comparisons. Some servers answer request 1 with "1" or 1.0, which the SDKs accept."""
+    """Normalize an id for comparison. Some servers respond to id 1 with "1" or 1.0, which the SDKs accept."""
     return str(int(request_id)) if isinstance(request_id, float) and request_id.is_integer() else str(request_id)
 
 
 def object_in(parent: dict[str, Any], name: str) -> dict[str, Any]:
-    """The JSON object with this name. Empty if there is none."""
+    """Return `parent[name]` if it is a dict, otherwise an empty dict."""
     value = parent.get(name)
     return value if isinstance(value, dict) else {}
 
 
 def sender_in(meta: dict[str, Any]) -> dict[str, Any]:
-    """The part of a request's `_meta` that describes its sender."""
     return {name: meta[name] for name in SENDER_KEYS if name in meta}
 
 
 def name_parameter(method: str) -> str | None:
-    """The parameter that the header `Mcp-Name` repeats for a method of tasks. The SDK knows the other methods."""
+    """Return the parameter to mirror in the `Mcp-Name` header for `tasks/*` methods. The SDK covers the others."""
     return "taskId" if method in ("tasks/get", "tasks/update", "tasks/cancel") else None
 
 
 def too_long(what: str) -> str:
-    """The text for a message over the limit."""
     return f"{what} is longer than the limit of {MESSAGE_MAX_BYTES >> 20} MiB"
 
 
 class LongLine(NamedTuple):
-    """A line over the limit. `number`: its id, if that stands at one of its ends, as in the messages of all SDKs."""
+    """A line over the size limit. `request_id` is None unless the id is at either end, where all SDKs put it."""
 
     number: object
     is_answer: bool
 
     def errors(self, sender: str) -> tuple[bytes | None, bytes | None]:
-        """The two lines that replace this one: the line back to its sender, and the line onward to its receiver.
+        """Return `(error line for the sender, error line for the receiver)`, exactly one of which is None.
 
-        One of them is None. The receiver of an answer gets an error in its place, and any other message is refused to
-        its sender. `sender` is "client" or "server", for the error's text.
+        An oversized response is replaced with an error for the receiver waiting on it. Any other message is bounced to
+        its sender. `sender` is "client" or "server" and appears in the error text.
         """
         if self.is_answer and self.number is not None:
             error = fault_error(self.number, TransportFault.LOST, too_long(f"the answer of the {sender}"))
@@ -193,7 +189,7 @@ class LongLine(NamedTuple):
 
 
 async def lines_of(reader: asyncio.StreamReader) -> AsyncIterator[bytes | LongLine]:
-    """The lines of a stream. A line over the reader's limit is skipped without being parsed or kept."""
+    """Yield the lines of a stream. Discard any line over the reader's limit, and yield an `OversizedLine` instead."""
     start = end = b""  # the first and the last bytes of a line that is being skipped
     while True:
         try:
@@ -216,7 +212,7 @@ async def lines_of(reader: asyncio.StreamReader) -> AsyncIterator[bytes | LongLi
 
 
 def long_line(start: bytes, end: bytes) -> LongLine:
-    """The facts about a long line that its two ends show."""
+    """Recover the id and message type from the first and last bytes of an oversized line."""
     request_id = None
     if match := _ID_AT_START.search(start) or _ID_AT_END.search(end):
         with suppress(ValueError):

@@ -1,4 +1,7 @@
-"""Sends the OAuth token of a stored login, and lets the SDK refresh it. Needs `epochfence[mcp-http]`."""
+"""Authenticates upstream requests with the OAuth tokens stored by `epochfence mcp login`.
+
+The MCP SDK refreshes the tokens. Requires `epochfence[mcp-http]`.
+"""
 
 import logging
 from collections.abc import AsyncGenerator
@@ -20,15 +23,18 @@ with extra("mcp-http"):
         UserAuth,
     )
 
-# The SDK logs messages that it cannot parse, with their arguments and answers.
+# Silence the SDK, which logs unparseable messages in full, including tool arguments and results.
 logging.getLogger("mcp.client").setLevel(logging.CRITICAL + 1)
 
 REDIRECT_URI: Final = "http://127.0.0.1:8766/callback"
-"""The default for a registered client. A provider compares it with the registration, so its port is fixed."""
+"""For pre-registered OAuth clients. The port is fixed because the URI must match the registration."""
 
 
 def auth_of(server: ServerConfig, secret: str | None) -> UserAuth:
-    """The SDK's object that sends the stored token and renews it. It never opens a browser. Raises EpochfenceError."""
+    """Create the SDK auth handler that sends and refreshes the stored token.
+
+    It never opens a browser. Raises UsageError if the URL or OAuth settings are invalid.
+    """
     assert server.url is not None, "only a server behind a URL has a login"
     oauth = server.oauth
     client = None
@@ -50,7 +56,7 @@ def auth_of(server: ServerConfig, secret: str | None) -> UserAuth:
 
 
 class LoginAuth(httpx2.Auth):
-    """Sends the token of a login, as long as the login belongs to the user with whom the session began."""
+    """Sends the stored token, provided that it still belongs to the user who started the session."""
 
     def __init__(self, user: str, login: Login, auth: UserAuth) -> None:
         self._user = user

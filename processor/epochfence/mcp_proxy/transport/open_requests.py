@@ -1,7 +1,7 @@
-"""The table of the requests that a server has got and not answered. It says which request a server's message is about.
+"""Tracks in-flight JSON-RPC requests, and matches a server's messages to them.
 
-Each part that stands between a client and a server has such a table, with its own kind of entry: a session, both kinds
-of clients behind `--listen`, and a link to a URL.
+Each hop in the proxy (the HTTP listener, the daemon's session, the HTTP client for the upstream server) keeps an
+`OpenRequests` table with its own subclass of `OpenRequest`.
 """
 
 from collections.abc import Iterator
@@ -11,12 +11,12 @@ from typing import Any, Final, Generic, TypeVar
 from epochfence.mcp_proxy.transport.messages import REQUEST_KEY, Message, id_text, is_id, object_in
 
 _SUBSCRIPTION_KEY: Final = "io.modelcontextprotocol/subscriptionId"
-"""A key in `_meta` of each message of a subscription: the id of the request that has begun the subscription."""
+"""The `_meta` key in a subscription's messages that holds the id of the subscribing request."""
 
 
 @dataclass(eq=False, kw_only=True)
 class OpenRequest:
-    """A request without an answer. `number` is its id. The id and the token are those that the server has got."""
+    """A request awaiting its response. The id and progress token are the ones sent to the server."""
 
     number: Any
     method: str
@@ -25,13 +25,13 @@ class OpenRequest:
 
 @dataclass(eq=False, kw_only=True)
 class RenamedRequest(OpenRequest):
-    """A request that the server has got with another id, because the client's id may be in use already."""
+    """A request forwarded under a new id, because the client's id may already be in use."""
 
     client_number: Any
     client_token: Any
 
     def for_server(self, request: Message) -> Message:
-        """The client's request, with the id and the progress token that the server gets."""
+        """Copy the client's request, substituting the server-side id and progress token."""
         renamed = request | {"id": self.number}
         if self.progress_token != self.client_token:
             meta = request["params"]["_meta"] | {"progressToken": self.progress_token}
@@ -39,7 +39,7 @@ class RenamedRequest(OpenRequest):
         return renamed
 
     def for_client(self, message: Message) -> Message:
-        """A server's message about this request, with the client's own id and progress token."""
+        """Copy a server message related to this request, restoring the client's id and progress token."""
         message = dict(message)
         part = "params"
         if "method" not in message:
@@ -59,7 +59,7 @@ Entry = TypeVar("Entry", bound=OpenRequest)
 
 
 class OpenRequests(Generic[Entry]):
-    """The open requests of one connection, oldest first. The ids 1, 1.0 and "1" name the same request."""
+    """The open requests on one connection, oldest first. The ids 1, 1.0 and "1" are treated as equal."""
 
     def __init__(self) -> None:
         self._by_id: dict[str, Entry] = {}
@@ -71,26 +71,23 @@ class OpenRequests(Generic[Entry]):
         return len(self._by_id)
 
     def add(self, request: Entry) -> None:
-        """Enter a request. It takes the place of an earlier request with its id."""
+        """Add a request as the newest entry, replacing any with the same id."""
         self.pop(request.number)
         self._by_id[id_text(request.number)] = request
 
     def get(self, request_id: object) -> Entry | None:
-        """The open request with this id. None if there is none, or if the value cannot be an id."""
         return None if not is_id(request_id) else self._by_id.get(id_text(request_id))
 
     def pop(self, request_id: object) -> Entry | None:
-        """Remove the request with this id, and return it. None if it is not open."""
         return None if not is_id(request_id) else self._by_id.pop(id_text(request_id), None)
 
     def pop_all(self) -> list[Entry]:
-        """Remove all requests, and return them."""
         requests = list(self)
         self._by_id.clear()
         return requests
 
     def about(self, message: Message) -> Entry | None:
-        """The open request that a server's message names: as its answer, its progress, or by a key in `_meta`."""
+        """Find the request that a server message refers to by response id, progress token or `_meta` key."""
         if "method" not in message:
             return self.get(message.get("id"))
         params = object_in(message, "params")
@@ -103,14 +100,14 @@ class OpenRequests(Generic[Entry]):
 
 
 def names_a_request(message: Message) -> bool:
-    """Whether a server's message says which request it is about. Over stdio, logs and questions do not say it."""
+    """Return whether a server message identifies its request. Over stdio, logs and server-initiated requests do not."""
     params = object_in(message, "params")
     meta = object_in(params, "_meta")
     return "method" not in message or "progressToken" in params or REQUEST_KEY in meta or _SUBSCRIPTION_KEY in meta
 
 
 def remove_request_key(message: Message) -> None:
-    """Remove the id of its request from a log message. The link to a URL has put it there, and no client gets it."""
+    """Remove the internal request id that `UrlServer` adds to log messages, before a client sees it."""
     params = object_in(message, "params")
     meta = object_in(params, "_meta")
     if REQUEST_KEY in meta:
@@ -120,5 +117,4 @@ def remove_request_key(message: Message) -> None:
 
 
 def progress_token_of(request: Message) -> Any:
-    """The token with which a request asks for progress. None if it asks for none."""
     return object_in(object_in(request, "params"), "_meta").get("progressToken")

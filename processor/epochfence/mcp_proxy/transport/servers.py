@@ -1,4 +1,9 @@
-"""The real server: a process that starts as the client would have started it, or a URL. It gets and sends lines."""
+"""Creates the upstream MCP server for a client: a subprocess, or a connection to a URL.
+
+The daemon starts a subprocess just as the client would have, using the environment, working directory and file
+descriptors from the client's `Handshake`. `${NAME}` in config values is expanded from the client's environment, which
+keeps secrets out of the config. An unset variable raises ServerNotStartedError.
+"""
 
 import re
 from collections.abc import AsyncIterator
@@ -17,30 +22,30 @@ log = Log()
 
 
 class Greeting(NamedTuple):
-    """The first message of a client's pipe: the data to start the real server with."""
+    """The per-client data needed to start an upstream server, mostly from the client's first message to the daemon."""
 
     environment: dict[str, str]
     directory: str
     errors: BinaryIO | None = None
-    """The file for the real server's errors, while the client reads them."""
+    """The client's stderr, which receives the server's error output."""
     notes: Path | None = None
-    """A directory with a file for each server, so that the next daemon can end the servers of a killed one."""
+    """Holds a PID file per server, so that the next daemon can stop the servers if this one is killed."""
     user: str = ""
-    """The owner of the token that a server behind a URL gets, in words that are no secret. Empty without a token."""
+    """A non-secret name for the owner of the token sent to an HTTP server. Empty if there is no token."""
     passed: Passed | None = None
-    """Set if the client's own token passes through `--listen`."""
+    """Set if an HTTP client's own token is forwarded to the server."""
     over_http: bool = False
-    """Whether the client is behind `--listen`."""
+    """Whether the client connected through the HTTP listener (`--listen`)."""
     files: tuple[tuple[int, int], ...] = ()
-    """The open files that the server inherits: the number of each in the client, and its descriptor here."""
+    """Descriptors for the server to inherit, as `(fd in the client, fd in the daemon)` pairs."""
 
 
 class ServerNotStartedError(EpochfenceError):
-    """The real server could not be started."""
+    """The upstream server could not be started."""
 
 
 def server_of(config: ServerConfig, greeting: Greeting) -> RealServer:
-    """The server in a config. It is not started yet."""
+    """Create the configured server without starting it."""
     if config.command is not None:
         command = [_at_home(word, greeting) for word in config.command]
         return ServerProcess(command, greeting._replace(environment=environment_for(config, greeting)))
@@ -54,30 +59,28 @@ def server_of(config: ServerConfig, greeting: Greeting) -> RealServer:
 
 
 def headers_for(config: ServerConfig, greeting: Greeting) -> dict[str, str]:
-    """The headers for a client's requests. Raises ServerNotStartedError."""
     return {name: _filled(value, greeting) for name, value in config.headers.items()}
 
 
 def environment_for(config: ServerConfig, greeting: Greeting) -> dict[str, str]:
-    """The environment of a client's server. Raises ServerNotStartedError."""
     of_config = {name: _filled(_at_home(value, greeting), greeting) for name, value in config.env.items()}
     return greeting.environment | of_config
 
 
 def _at_home(word: str, greeting: Greeting) -> str:
-    """Expand `~` at the start of a word, or of an option's value. No shell starts the server."""
+    """Expand `~/path` and `--option=~/path`, since the server is not started through a shell."""
     home = greeting.environment.get("HOME") or str(Path.home())
     return re.sub(r"^(--?[\w-]+=)?~(?=/|$)", lambda match: (match[1] or "") + home, word)
 
 
 def secret_for(config: ServerConfig, greeting: Greeting) -> str | None:
-    """The secret of the OAuth client, if a login needs it. Raises ServerNotStartedError."""
+    """Return the OAuth client secret, or None if there is none or the client brings its own token."""
     secret = config.oauth.client_secret
     return None if secret is None or greeting.passed is not None else _filled(secret, greeting)
 
 
 def with_user(config: ServerConfig, greeting: Greeting, passed: dict[str, Any] | None = None) -> Greeting:
-    """Add the user to a greeting. `passed`: the user and the token of a client behind `--listen`."""
+    """Return the handshake with its user set, from an HTTP client's `forwarded_user` or else the stored login."""
     if config.url is None or has_own_authorization(config):
         return greeting
     if passed is None:
@@ -86,7 +89,6 @@ def with_user(config: ServerConfig, greeting: Greeting, passed: dict[str, Any] |
 
 
 def _filled(value: str, greeting: Greeting) -> str:
-    """Fill in variables from the client's environment, so that the config contains no secrets."""
 
     def variable(match: re.Match[str]) -> str:
         if match[1] not in greeting.environment:
@@ -97,14 +99,14 @@ def _filled(value: str, greeting: Greeting) -> str:
 
 
 class ServerProcess:
-    """A server that speaks over its standard input and output."""
+    """An `UpstreamServer` that runs as a subprocess and communicates over stdio."""
 
     def __init__(self, command: list[str], greeting: Greeting) -> None:
         self._command = command
         self._greeting = greeting
 
     async def start(self) -> None:
-        """Start the process in a group of its own. Raises ServerNotStartedError."""
+        """Start the server in its own process group. Raises ServerNotStartedError."""
         greeting = self._greeting
         try:
             self._process = await start_group(
@@ -122,14 +124,14 @@ class ServerProcess:
         self.pid = self._process.pid
 
     async def send(self, line: bytes) -> None:
-        """Write a line to its input. If it has ended, the line is dropped."""
+        """Write a line to stdin, or drop it if the server has exited."""
         assert self._process.stdin is not None
         with suppress(ConnectionError, RuntimeError):
             self._process.stdin.write(line)
             await self._process.stdin.drain()
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """The lines of its output. An error takes the place of a message over the limit."""
+        """Yield lines from stdout, replacing oversized messages with errors."""
         assert self._process.stdout is not None
         async for line in lines_of(self._process.stdout):
             if isinstance(line, bytes):
@@ -144,14 +146,13 @@ class ServerProcess:
                 log.warning("a line of the server is over the limit, and is dropped")
 
     def end_input(self) -> None:
-        """Close its input."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 
     async def close(self) -> None:
-        """Close its input, then send SIGTERM, then kill its process group."""
+        """Close stdin, then escalate to SIGTERM and SIGKILL until the process group exits."""
         self.end_input()
         output = self._process.stdout
         assert output is not None
-        # A launcher such as npx may end before the server, which then still has the output open.
+        # Also wait for EOF: a launcher such as npx may exit while the server it spawned still holds stdout.
         await end_group(self.pid, lambda: self._process.returncode is not None and output.at_eof())

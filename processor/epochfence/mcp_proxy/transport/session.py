@@ -1,4 +1,15 @@
-"""Connects one client with its real server. The fence gets the calls of fenced tools, and all else passes through."""
+"""Routes JSON-RPC messages between one MCP client and its upstream server.
+
+The daemon creates a `Session` per client. Calls to fenced tools are diverted to a `SessionFence`, which logs each call,
+sends it with `Session.request`, and decides what the client receives. Everything else passes through.
+
+A fenced call can stay open at the server after the client has its response. If `book_room` times out, the client gets
+an error at once, while the fence waits for the late result in order to undo the booking. So the session tracks
+responses owed to the client (`_handlers`) separately from those owed by the server (`_sent_requests`).
+
+MCP 2026-07-28 is *sessionless*: it has no `initialize`, and each request describes its sender in `_meta`. It also lets
+a server respond with a *task*, a handle to a long-running call that is polled with `tasks/get`.
+"""
 
 import asyncio
 from collections import deque
@@ -39,113 +50,111 @@ from epochfence.system.asyncio_compat import timeout
 from epochfence.system.tasks import RunningTasks
 
 PERSON_S = 1_800
-"""The longest time for an answer of a user whom the server asks. The deadline does not run meanwhile."""
+"""How long a user has to respond when the server requests input. The call's deadline is paused meanwhile."""
 _DISCOVER_S = 15.0
 _ABOUT_A_TASK = ("tasks/get", "tasks/cancel")
 _ABOUT_TOOLS = ("tools/call", "tools/list")
 _FREE_TASKS = 1_000
 _OPEN_REQUESTS = 10_000
-"""With more open requests than this, the oldest one that nobody waits for is forgotten."""
+"""Beyond this limit, the oldest pass-through or cancelled request is evicted."""
 
 
 class ServerGoneError(Exception):
-    """The real server has ended. The outcome of its running calls is not known."""
+    """The upstream server has exited. The outcome of its running calls is unknown."""
 
 
 class SignInNeededError(EpochfenceError):
-    """The server has refused a request of epochfence for lack of a valid token. The text says who must sign in."""
+    """The server rejected a request from the proxy for lack of a valid token. The message says who must sign in."""
 
 
 class Account(NamedTuple):
-    """The account of a client, as digests of its environment and its credentials.
-
-    `name`: clients with different names have different accounts. Empty if nothing names an account. `environment`:
-    clients with the same value certainly have the same account. `lasting`: the part of `name` that a new token leaves
-    as it is. Two names with the same `lasting` may be one account before and after its token was replaced.
-    """
+    """Identifies a client's backend account by digests of its environment and credentials (see `fence.accounts`)."""
 
     name: str = ""
+    """Digest of the identifying values, or empty if there are none. Different names mean different accounts."""
     environment: str = ""
+    """Digest of every value that might matter. Equal digests mean the same account."""
     lasting: str = ""
+    """Like `name`, but unaffected by token rotation. Equal digests may mean the same account."""
     process: str = ""
-    """A digest of all variables, if the account is judged by their names. It is never stored."""
+    """Digest of all variables, set only if the account is inferred from variable names. Never stored."""
     released: str | None = None
     """The `environment` that releases up to 0.4.0 stored for this client."""
 
     def owns(self, environment: str) -> bool:
-        """Whether a call that is stored with this `environment` was made in this account."""
+        """Return whether a call stored with this `environment` digest belongs to this account."""
         return environment in (self.environment, self.released)
 
 
 @dataclass(eq=False, kw_only=True)
 class SentRequest(OpenRequest):
-    """A request that this session's server has got. `answer` is None if the server's answer goes to the client."""
+    """A request sent to the server. `response_future` is None if the response passes through to the client."""
 
     tool: str = ""
     sent_s: float = 0.0
     answer: "asyncio.Future[ServerAnswer] | None" = None
     hides_progress: bool = False
-    """Set when the client waits no longer. Some clients end the connection if they get progress for such a request."""
+    """Set once the client has stopped waiting. Some clients disconnect on progress for a completed request."""
     may_stay_unanswered: bool = False
-    """Set when the server has got its cancellation. Then the client may use the id again."""
+    """Set once a cancellation is sent. The server may then never respond, and the client may reuse the id."""
 
 
 class SessionFence:
-    """Handles the calls of fenced tools for a session. This base class fences none, so every message passes through."""
+    """The hooks a session calls for fenced tools. This base class fences nothing, so every message passes through."""
 
     def is_fenced(self, session: "Session", tool: str) -> bool:
-        """Whether a call of this tool goes to `call`, and not straight to the server."""
+        """Return whether calls to this tool go to `call` instead of directly to the server."""
         return False
 
     async def call(self, session: "Session", request: Message, line: bytes) -> bytes | None:
-        """Run a call. Returns the line for the client, or None if the fence has no answer for it."""
+        """Run a fenced call. Return the response line for the client, or None to send nothing."""
         raise NotImplementedError
 
     def cancel(self, session: "Session", request_id: object, cancellation: Message | None) -> None:
-        """The client has sent this cancellation for a request, which may be answered already. None: it has gone."""
+        """Handle a cancellation, which may arrive after the response. `cancellation` is None if the client left."""
 
     def note_reading(self, session: "Session", request_id: object, *, reads: bool) -> None:
-        """The stream of a request has broken off, or was resumed. Its answer may be sent already."""
+        """Record that a request's response stream was dropped or resumed, possibly after the response was sent."""
 
     def add_notes(self, session: "Session", request_id: object, line: bytes) -> bytes:
-        """Returns the answer to a call of any tool, with notes on the calls whose ends the model has not read."""
+        """Append notices to a tool response about earlier calls whose outcomes the model has not seen."""
         return line
 
     async def earlier_task(self, session: "Session", task_id: str) -> "FencedTask | None":
-        """A task that is not in `Session.tasks`, if the fence answers for it.
+        """Look up a task missing from `Session.tasks`, e.g. after a daemon restart. Return None if it is not fenced.
 
-        Raises EpochfenceError, TimeoutError and ServerGoneError if that is not known.
+        Raises EpochfenceError, TimeoutError or ServerGoneError if that cannot be determined.
         """
         return None
 
 
 class FencedTask(Protocol):
-    """A task of protocol 2026-07-28 for a fenced call."""
+    """An MCP task that belongs to a fenced call."""
 
     @property
     def give_up(self) -> Callable[[], None]:
-        """The function for the client's `tasks/cancel`."""
+        """The callback that handles the client's `tasks/cancel`."""
 
     async def for_client(self) -> Message:
-        """The result of the client's `tasks/get`."""
+        """Return the result for the client's `tasks/get`."""
 
 
 class FollowedTask(FencedTask, Protocol):
-    """A task that this daemon follows. `ended` is set when the server has nothing more to say."""
+    """A fenced task that this daemon polls. `finished` is set when polling stops."""
 
     ended: asyncio.Event
 
     def hides(self, notification: Message) -> bool:
-        """Whether the client must not get this notification of the server about the task."""
+        """Handle a server notification about the task. Return True to withhold it from the client."""
 
 
 PassThrough = SessionFence
 
 
 class _ServerQuestions:
-    """The server's open requests to the client, such as a question for a user.
+    """The ids of pending server-to-client requests, such as prompts for user input.
 
-    Each is forgotten after PERSON_S, because some servers give up without a message, and some clients never answer.
+    Entries expire, because some servers abandon a request silently and some clients never respond.
     """
 
     def __init__(self) -> None:
@@ -156,26 +165,24 @@ class _ServerQuestions:
         return bool(self._timers)
 
     def add(self, request_id: object) -> None:
-        """Note a request of the server that waits for the client's answer."""
         self.remove(request_id)
         if not self._is_closed:
             self._timers[id_text(request_id)] = asyncio.get_running_loop().call_later(PERSON_S, self.remove, request_id)
 
     def remove(self, request_id: object) -> None:
-        """Forget a request of the server, because it is answered, cancelled or too old."""
         timer = self._timers.pop(id_text(request_id), None)
         if timer is not None:
             timer.cancel()
 
     def close(self) -> None:
-        """No question will be answered any more."""
+        """Drop all entries and ignore new ones, since the client can no longer respond."""
         self._is_closed = True
         for request_id in list(self._timers):
             self.remove(request_id)
 
 
 def with_state(notification: Message, state: Message) -> Message:
-    """A server's notification about a task, with another state of the task."""
+    """Copy a task notification, replacing its task state but keeping its `_meta`."""
     meta = object_in(object_in(notification, "params"), "_meta")
     params = {name: value for name, value in state.items() if name != "resultType"}
     if meta:
@@ -184,9 +191,9 @@ def with_state(notification: Message, state: Message) -> Message:
 
 
 class Session:
-    """The session of one client with its server.
+    """The connection between one client and its upstream server.
 
-    `to_client` gets each line for the client. It is None for a session of epochfence itself, such as one for undos.
+    `write_to_client` is None for a session that the proxy opens for itself, for example to run undos.
     """
 
     def __init__(
@@ -196,68 +203,67 @@ class Session:
         self._fence = fence
         self._to_client = to_client
         self._sent: OpenRequests[SentRequest] = OpenRequests()
-        """The requests of the fence and of epochfence itself, and the client's requests about tools."""
+        """Requests awaiting the server's response. Of the pass-through requests, only `_TOOL_METHODS` are tracked."""
         self._answering: dict[object, asyncio.Task[None]] = {}
-        """The client's requests that the fence has not answered yet, by their ids."""
+        """The asyncio task handling each client request that was diverted to the fence, by request id."""
         self._questions = _ServerQuestions()
         self._own_requests = 0
         self._background = RunningTasks()
         self.last_call_s = 0.0
-        """The time of the event loop at which the fence has got the client's newest call."""
+        """Event loop time of the client's most recent fenced call."""
         self._last_call_end_s = 0.0
         self.began_s = asyncio.get_running_loop().time()
         self.first_request: object = None
-        """The id of the client's `initialize` or `server/discover`, until the server says anything."""
+        """The id of the client's `initialize` or `server/discover`. Cleared by any output from the server."""
         self.presence = Presence()
         self.is_alive = True
-        """False when the server has ended."""
+        """False once the server has exited."""
         self.is_over_http = False
         self.account = Account()
         self.initialize: Message | None = None
-        """The parameters of the client's `initialize`."""
         self.sender_meta: dict[str, Any] = {}
-        """The sender's data in the client's last request, if it uses protocol 2026-07-28."""
+        """The sender fields in `_meta` of the client's latest request. Empty unless the client is sessionless."""
         self.tools: dict[str, ListedTool] = {}
-        """The tools that the server has listed in this session, by their names."""
+        """The tools seen in `tools/list` responses, by name."""
         self.tasks: dict[str, FollowedTask] = {}
-        """The tasks of fenced calls by their ids. The sessions of an account share this: a task outlives one."""
+        """MCP tasks of fenced calls, by id. Shared among an account's sessions, because a task can outlive one."""
         self.own_tasks: set[FollowedTask] = set()
-        """The tasks that this session's server still runs."""
+        """The MCP tasks still running on this session's server."""
         self._free_tasks: deque[str] = deque(maxlen=_FREE_TASKS)
-        """The newest tasks that the server itself answers for. A new server may use the id of an earlier task again."""
+        """Recent tasks whose requests bypass the fence. Needed because a new server may reuse a fenced task's id."""
         self.on_progress: dict[object, Callable[[Message], None]] = {}
-        """Progress token of a fenced call -> the function that gets its notifications."""
+        """Progress callbacks of fenced calls, by progress token."""
         self.on_tools: Callable[[dict[str, ListedTool]], None] = lambda _: None
-        """Gets `tools` when the client has read the last page of the list."""
+        """Called with `tools` when the client receives the last page of `tools/list`."""
         self.on_unfenced_answer: Callable[[str, float, ServerAnswer], None] = lambda *_: None
-        """Gets the tool, the seconds and the answer of each call that has passed through."""
+        """Called with the tool name, duration in seconds and response of each pass-through call."""
         self.warn: Callable[[str], None] = lambda _: None
-        """Gets a warning for a user, such as that a call may take effect twice."""
+        """Shows the user a warning, e.g. that a call may take effect twice."""
 
     @property
     def has_client(self) -> bool:
-        """Whether the client and its server are both there."""
+        """Whether a client is attached and the server is still running."""
         return self.is_alive and self._to_client is not None
 
     @property
     def has_left(self) -> bool:
-        """Whether the client has gone, or seems so. It may come back in a new session."""
+        """Whether the client has disconnected or appears to have. It may return in a new session."""
         return not self.has_client or self.presence.is_away
 
     @property
     def running_tools(self) -> list[str]:
-        """The tools of the fenced calls that the server has not answered."""
+        """The tool names of fenced calls still awaiting the server's response."""
         return sorted({sent.tool for sent in self._sent if sent.answer is not None and sent.tool})
 
     @property
     def idle_s(self) -> float:
-        """The time since the client has last waited for a tool."""
+        """Seconds since the client's last tool call completed, or 0 while one is open."""
         if self._open_calls():
             return 0
         return asyncio.get_running_loop().time() - self._last_call_end_s
 
     def _open_calls(self) -> list[object]:
-        """The ids of the calls that the client waits for, fenced or not."""
+        """Return the ids of all calls the client is waiting for, fenced or not."""
         passed = [sent.number for sent in self._sent if sent.answer is None and sent.method == "tools/call"]
         return [*self._answering, *passed]
 
@@ -266,25 +272,27 @@ class Session:
 
     @property
     def has_many_clients(self) -> bool:
-        """Whether clients share this session. Clients of protocol 2026-07-28 do so behind `--listen`."""
+        """Whether several clients may share this session, as sessionless HTTP clients do."""
         return self.is_over_http and bool(self.sender_meta)
 
     @property
     def asks_client(self) -> bool:
-        """Whether the server waits for an answer of the client, its model or a user."""
+        """Whether the server is waiting for input from the client, its model or its user."""
         return bool(self._questions)
 
     # ---- from the client ------------------------------------------------------------------------------------------
 
     async def from_client(self, line: bytes) -> None:
-        """Handle a line of the client: send it to the server or to the fence."""
+        """Route a line from the client to the server or the fence."""
         try:
             parsed = parse_line(line)
-        except RecursionError:  # it may contain a fenced call, so the server must not get it
+        except RecursionError:
+            # The line could hide a fenced call, so it must not reach the server.
             await self.say(to_line(protocol_error(None, PARSE_ERROR, "the message is nested too deep")))
             return
         except ValueError:
-            parsed = None  # let the server answer
+            # Let the server report the syntax error.
+            parsed = None
         if isinstance(parsed, list):
             await self._from_batch(parsed, line)
         elif isinstance(parsed, dict) and parsed.get("method") in (STREAM_NOTICE, PRESENCE_NOTICE):
@@ -295,7 +303,7 @@ class Session:
             await self.pass_on(parsed, line)
 
     def _take_notice(self, notice: Message) -> None:
-        """Note what `--listen` says about the client's connections."""
+        """Apply an internal notification from the HTTP listener about the client's connections."""
         params = object_in(notice, "params")
         if notice["method"] == PRESENCE_NOTICE:
             self.presence.is_away = params.get("is_away") is True
@@ -323,7 +331,6 @@ class Session:
             await self._give_to_fence(message, to_line(message))
 
     async def refuse(self, line: LongLine) -> None:
-        """Handle a line of the client that is over the limit."""
         back, onward = line.errors("client")
         if back is not None:
             await self.say(back)
@@ -331,12 +338,13 @@ class Session:
             await self.from_client(onward)
 
     def _is_for_fence(self, message: Message) -> bool:
-        """Whether a client's message is a fenced call, is about such a call, or has the id of one."""
+        """Return whether a client message is a fenced call, refers to one, or reuses the id of one."""
         method = message.get("method")
         params = object_in(message, "params")
         if method == "notifications/cancelled":
             return self._is_fenced_id(params.get("requestId"))
-        if method is None or "id" not in message:  # an answer to the server may have the id of a fenced call
+        # Skip notifications and responses. A response's id was chosen by the server and may equal a fenced call's.
+        if method is None or "id" not in message:
             return False
         name = params.get("name")
         if method == "tools/call" and isinstance(name, str) and self._fence.is_fenced(self, name):
@@ -346,14 +354,14 @@ class Session:
         return self._is_fenced_id(message["id"])
 
     def _is_fenced_id(self, request_id: object) -> bool:
-        """Whether the fence owes the client an answer with this id, or the server owes the fence one."""
+        """Return whether a response with this id is pending from the fence, or from the server to the fence."""
         sent = self._sent.get(request_id)
         if sent is None:
             return is_id(request_id) and request_id in self._answering
         return sent.answer is not None and not sent.may_stay_unanswered
 
     def _may_be_fenced(self, about_a_task: Message) -> bool:
-        """Whether the task in these parameters may belong to a fenced call. Only tasks of 2026-07-28 can."""
+        """Return whether `params["taskId"]` may belong to a fenced call. Only MCP 2026-07-28 tasks can."""
         task_id = about_a_task.get("taskId")
         if task_id is None or str(task_id) in self._free_tasks:
             return False
@@ -361,12 +369,12 @@ class Session:
         return self.initialize is None or bool(self.sender_meta) or names_its_version or str(task_id) in self.tasks
 
     async def pass_on(self, message: object, line: bytes) -> None:
-        """Send a client's message to the server unchanged. The client gets the server's answer."""
+        """Forward a client message unchanged. The response passes through to the client."""
         self._note_passing(message)
         await self._server.send(line)
 
     def _note_passing(self, message: object) -> None:
-        """Note what a client's message says about the session, on its way to the server."""
+        """Update the session's state for a client message that is about to be forwarded."""
         if not isinstance(message, dict):
             return
         self._note_protocol(message)
@@ -387,10 +395,10 @@ class Session:
                 )
 
     def _note_cancellation(self, request_id: object, cancellation: Message) -> None:
-        """Forget a passed request that the client has cancelled.
+        """Stop tracking a pass-through request that the client cancelled.
 
-        If the request is answered already, the cancellation has crossed its answer. The fence must know that, because
-        the model has not read the notes in that answer.
+        If the response was already sent, the two crossed in flight. Notify the fence, because the model never saw any
+        notices attached to that response.
         """
         sent = self._sent.get(request_id)
         if sent is None and is_id(request_id):
@@ -400,7 +408,7 @@ class Session:
             self._note_call_end()
 
     def _note_protocol(self, message: Message) -> None:
-        """Learn from a client's message which protocol version it speaks. The proxy's own requests use the same."""
+        """Record the client's protocol version, so that the proxy's own requests can use the same one."""
         params = object_in(message, "params")
         meta = object_in(params, "_meta")
         if VERSION_KEY in meta:
@@ -410,9 +418,9 @@ class Session:
             self.sender_meta = {}
 
     async def _give_to_fence(self, message: Message, line: bytes) -> None:
-        """Let the fence handle a client's call, its question about a task, or its cancellation.
+        """Hand a tool call, task request or cancellation to the fence.
 
-        The fence decides whether the server gets a cancellation, because an undo needs the server's late answer.
+        The fence decides whether to forward a cancellation, because an undo needs the server's late result.
         """
         self._note_protocol(message)
         if message["method"] == "notifications/cancelled":
@@ -420,23 +428,26 @@ class Session:
             return
         request_id = message["id"]
         if not is_id(request_id) or request_id in self._answering:
-            await self._refuse_id(None)  # an error with the id of a running call would end that call for the client
+            # Respond with a null id. Otherwise the client would think that the running call with this id failed.
+            await self._refuse_id(None)
         elif self._is_fenced_id(request_id):
-            await self._refuse_id(request_id)  # its answer would be taken for the late answer of the fenced call
+            # The server's response would be mistaken for the late result of the fenced call with the same id.
+            await self._refuse_id(request_id)
         elif message["method"] in _ABOUT_A_TASK:
             self._answering[request_id] = asyncio.create_task(self._answer_for_task(message, line))
         else:
             self.last_call_s = asyncio.get_running_loop().time()
             self._answering[request_id] = asyncio.create_task(self._answer_call(message, line))
-            await asyncio.sleep(0)  # the fence must know the call before the next line, which may cancel it
+            # Let the fence register the call before the next line, which may cancel it.
+            await asyncio.sleep(0)
 
     async def _refuse_id(self, request_id: object) -> None:
-        """Tell the client that its request has no usable id. The error is sent under `request_id`."""
+        """Send the client an error for an invalid or duplicate request id."""
         why = "a request needs an id that no other request has"
         await self.say(to_line(protocol_error(request_id, INVALID_REQUEST, why)))
 
     async def _answer_for_task(self, request: Message, line: bytes) -> None:
-        """Answer `tasks/get` or `tasks/cancel`. The server gets the request if the task is of no fenced call."""
+        """Respond to `tasks/get` or `tasks/cancel`, or forward the request if the task is not fenced."""
         request_id = request["id"]
         task_id = str(object_in(request, "params").get("taskId"))
         try:
@@ -456,7 +467,7 @@ class Session:
             del self._answering[request_id]
 
     async def _answer_call(self, request: Message, line: bytes) -> None:
-        """Let the fence run a call, and send its answer to the client. The server's tool may run on after that."""
+        """Run a call through the fence and respond to the client. The tool may still be running afterwards."""
         request_id = request["id"]
         try:
             answer = await self._fence.call(self, request, line)
@@ -471,33 +482,29 @@ class Session:
 
     @property
     def running(self) -> list["asyncio.Task[None]"]:
-        """The fenced calls that the client waits for."""
         return list(self._answering.values())
 
     def cancel_all(self) -> None:
-        """Tell the fence that the client of all its calls has gone."""
+        """Cancel all open calls and active tasks, because the client has left."""
         for request_id in self._open_calls():
             self._fence.cancel(self, request_id, None)
         for task in self.own_tasks:
             task.give_up()
 
     async def say(self, line: bytes) -> None:
-        """Send a line to the client, if there is one."""
         if self._to_client is not None:
             await self._to_client(line)
 
     def say_soon(self, line: bytes) -> None:
-        """Send a line to the client in the background, for a caller that cannot wait."""
         self._background.spawn(self.say(line))
 
     def forget_client(self) -> None:
-        """Send no more lines to the client."""
         self._to_client = None
 
     # ---- from the server ------------------------------------------------------------------------------------------
 
     async def relay(self) -> None:
-        """Handle the server's lines until it ends: send them to the client, or to the waiting call."""
+        """Route the server's output to the client or to waiting `request` callers, until the server exits."""
         try:
             async for line in self._server.lines():
                 self.first_request = None
@@ -511,7 +518,8 @@ class Session:
             self._questions.close()
 
     def _take_from_server(self, line: bytes) -> bytes | None:
-        """Handle a line of the server. Returns the line that the client gets for it, or None."""
+        """Process a line from the server. Return the line to send to the client, if any."""
+        # Fast path: with nothing to track, forward the line without parsing it.
         may_matter = self._sent or self._questions or self._to_client is None or b'"taskId"' in line
         message = message_in(line) if may_matter else None
         if message is None:
@@ -524,7 +532,7 @@ class Session:
         return self._take_notification(message, line)
 
     def _take_answer(self, answer: ServerAnswer) -> bytes | None:
-        """Close the request of an answer. Returns the line for the client, or None if the fence takes the answer."""
+        """Complete the matching request. Return the line for the client, or None if the response is for the proxy."""
         sent = self._sent.pop(answer.message.get("id"))
         if answer.result.get("resultType") == "task":
             self.note_task(str(answer.result.get("taskId")), is_free=sent is None or sent.answer is None)
@@ -545,7 +553,7 @@ class Session:
         return self._fence.add_notes(self, sent.number, answer.line)
 
     def _take_question(self, question: Message) -> None:
-        """Note a request of the server to the client. If there is no client, answer in its place."""
+        """Track a server-to-client request, or respond on the client's behalf if none is attached."""
         request_id = question["id"]
         if self._to_client is not None:
             self._questions.add(request_id)
@@ -557,10 +565,10 @@ class Session:
             )
 
     def _take_notification(self, notification: Message, line: bytes) -> bytes | None:
-        """Handle a notification of the server. Returns its line, or None if the client must not get it now."""
+        """Process a server notification. Return its line, or None to withhold it from the client."""
         method = notification["method"]
         params = object_in(notification, "params")
-        if method == "notifications/cancelled":  # the client need not answer that question any more
+        if method == "notifications/cancelled":
             self._questions.remove(params.get("requestId"))
         elif method == "notifications/progress" and is_id(token := params.get("progressToken")):
             if token in self.on_progress:
@@ -578,16 +586,16 @@ class Session:
         return line
 
     def note_task(self, task_id: str, *, is_free: bool) -> None:
-        """Note whether the server itself answers the client's questions about a task, or the fence does."""
+        """Set whether the client's requests about a task pass through to the server or go to the fence."""
         if is_free:
             self._free_tasks.append(task_id)
         elif task_id in self._free_tasks:
             self._free_tasks.remove(task_id)
 
     async def _announce_earlier_task(self, notification: Message) -> None:
-        """Pass on the end of a task with the state that the fence has decided, if it was a fenced call's task.
+        """Forward a task's completion, substituting the fence's outcome if the task belongs to a fenced call.
 
-        If the fence does not answer, the notification is dropped. The client can still ask.
+        If the lookup fails, drop the notification. The client can still poll.
         """
         with suppress(EpochfenceError, TimeoutError, ServerGoneError):
             task = await self._fence.earlier_task(self, str(notification["params"]["taskId"]))
@@ -595,10 +603,9 @@ class Session:
                 notification = with_state(notification, await task.for_client())
             await self.say(to_line(notification))
 
-    # ---- the table of requests ------------------------------------------------------------------------------------
+    # ---- request tracking --------------------------------------------------------------------------------------------
 
     def _enter(self, request: SentRequest) -> None:
-        """Enter a request that the server gets next."""
         self._forget(request.number)
         self._sent.add(request)
         if len(self._sent) > _OPEN_REQUESTS:
@@ -606,15 +613,15 @@ class Session:
             self._forget(next(unawaited, None))
 
     def _forget(self, request_id: object) -> None:
-        """Expect no answer to a request any more. A caller of `request` gets ServerGoneError."""
+        """Stop tracking a request. A caller waiting in `request` gets ServerGoneError."""
         sent = self._sent.pop(request_id)
         if sent is not None and sent.answer is not None and not sent.answer.done():
             sent.answer.set_exception(ServerGoneError())
 
-    # ---- our own requests -----------------------------------------------------------------------------------------
+    # ---- requests sent by the proxy ----------------------------------------------------------------------------------
 
     async def request(self, message: Message, line: bytes | None = None) -> ServerAnswer:
-        """Send a request to the real server and return its answer. Raises ServerGoneError if the server ends first."""
+        """Send a request to the server and return its response. Raises ServerGoneError if the server exits first."""
         if not self.is_alive:
             raise ServerGoneError
         answer: asyncio.Future[ServerAnswer] = asyncio.get_running_loop().create_future()
@@ -627,17 +634,17 @@ class Session:
         return await answer
 
     def send_cancellation(self, cancellation: Message) -> None:
-        """Let the server cancel a call that was sent with `request`. Most servers then give no answer."""
+        """Forward the cancellation of a call sent with `request`. Most servers then never respond to the call."""
         sent = self._sent.get(cancellation["params"]["requestId"])
         if sent is not None:
             sent.may_stay_unanswered = True
             self._background.spawn(self._server.send(to_line(cancellation)))
 
     async def list_tools(self) -> None:
-        """Ask for all pages of the server's tools, which fills `tools`.
+        """Fetch every page of `tools/list` into `tools`.
 
-        Raises ServerGoneError. Raises EpochfenceError if the server refuses, or if the list has too many pages. `tools`
-        keeps the pages that were read.
+        Raises ServerGoneError, or EpochfenceError on an error response or too many pages. Pages already fetched are
+        kept.
         """
         params: dict[str, Any] = {}
         for _ in range(MAX_TOOL_PAGES):
@@ -654,11 +661,11 @@ class Session:
         )
 
     async def call_tool(self, name: str, arguments: dict[str, Any]) -> ServerAnswer:
-        """Call a tool for epochfence itself, to read data or to undo a call."""
+        """Call a tool on the proxy's own behalf, to read data or undo a call."""
         return await self.ask("tools/call", {"name": name, "arguments": arguments})
 
     async def ask(self, method: str, params: dict[str, Any]) -> ServerAnswer:
-        """Send a request of epochfence itself. Raises SignInNeededError, and the errors of `request`."""
+        """Send a request that originates in the proxy. Raises SignInNeededError or ServerGoneError."""
         self._own_requests += 1
         if self.sender_meta:
             params = params | {"_meta": self.sender_meta}
@@ -669,9 +676,9 @@ class Session:
         return answer
 
     async def greet(self, like: "Session | None") -> None:
-        """Begin a session without a client, in the protocol version of the earlier session `like`, if there is one.
+        """Initialize a clientless session, using the protocol version of `previous_session` if given.
 
-        Raises EpochfenceError if the server refuses it, SignInNeededError and ServerGoneError.
+        Raises SignInNeededError, ServerGoneError, or EpochfenceError if the server rejects the handshake.
         """
         if like is not None and like.sender_meta:
             self.sender_meta = like.sender_meta
@@ -687,7 +694,7 @@ class Session:
             raise EpochfenceError(f"the server refuses a session: {object_in(answer.message, 'error').get('message')}")
 
     async def _switch_to_no_session(self) -> bool:
-        """Use protocol 2026-07-28, which has no `initialize`, if the server speaks it. Returns whether it does."""
+        """Switch to MCP 2026-07-28 if the server supports it, and return whether it does."""
         self.sender_meta = dict(zip(SENDER_KEYS, ("2026-07-28", {}, OURSELVES), strict=True))
         with suppress(TimeoutError, ServerGoneError):
             async with timeout(_DISCOVER_S):
@@ -696,18 +703,18 @@ class Session:
         self.sender_meta = {}
         return False
 
-    # ---- its end --------------------------------------------------------------------------------------------------
+    # ---- shutdown ----------------------------------------------------------------------------------------------------
 
     async def finish(self, within_s: float) -> None:
-        """The client has ended its input, and may still read.
+        """Finish outstanding work after the client stops sending, then close the server's input.
 
-        A pipeline ends its input right after its last call, and reads on. A client that has waited first has given up.
-
-        Many servers end with their input, even if a tool runs. So their input stays open for up to `within_s`, until
-        the answers of the abandoned calls have come. The undo needs these answers.
+        Many servers exit on EOF even while a tool is running. Undos need the results of abandoned calls, so the
+        server's input stays open until they arrive, for up to `timeout_s`.
         """
         self._questions.close()
         self.presence.is_away = True
+        # A shell pipeline sends EOF right after its last call and keeps reading. A later EOF means that the client
+        # stopped waiting.
         if asyncio.get_running_loop().time() - self.last_call_s >= ONE_TURN_S:
             for request_id in self._answering:
                 self.presence.note_reading(request_id, reads=False)
@@ -721,14 +728,15 @@ class Session:
                         await task.ended.wait()
                     if answers := self._awaited_answers():
                         await asyncio.wait(answers)
-                    await asyncio.sleep(0)  # an answer may be the handle of a task
+                    # A response may be a task handle. Let its receiver add it to `active_tasks` before rechecking.
+                    await asyncio.sleep(0)
         self._server.end_input()
 
     def _awaited_answers(self) -> list["asyncio.Future[ServerAnswer]"]:
-        """The answers that the server still owes the fence. A call whose cancellation it has got is left out."""
+        """Return the futures still waiting for a response from the server, excluding cancelled requests."""
         answers = [sent.answer for sent in self._sent if not sent.may_stay_unanswered]
         return [answer for answer in answers if answer is not None and not answer.done()]
 
     async def close(self) -> None:
-        """End the server."""
+        """Stop the upstream server."""
         await self._server.close()

@@ -1,10 +1,13 @@
-"""Follows a task of MCP 2026-07-28 to its end. A server may answer any call with the handle of a task.
+"""Polls MCP tasks to completion on behalf of the fence.
 
-The handle is no success. The client gets it at once, but the fence answers the client's questions about the task:
+In MCP 2026-07-28, a server may respond to any tool call with a *task handle* and deliver the result later through
+`tasks/get`. The client gets the handle immediately, but the call has not succeeded yet, so the proxy intercepts the
+client's requests about the task:
 
-1. While the task runs, the client gets the server's own state. Its `tasks/update` goes to the server.
-2. The client learns of the task's end only from the decision: a late success reads as the fence's error.
-3. `tasks/cancel` gives the call up. The server does not get it, because the undo needs the task's result.
+1. While the task is running, the client sees the server's state, and `tasks/update` passes through.
+2. The final state comes from the fence. If the call timed out, the client sees an error even if the task succeeds
+   later.
+3. `tasks/cancel` aborts the fenced call. It is not forwarded, because the undo needs the task's result.
 """
 
 import asyncio
@@ -28,7 +31,7 @@ _POLL_S = 1.0
 _SHORTEST_POLL_S = 0.05
 _LONGEST_POLL_S = 5.0
 _FRESH_S = 2.0
-"""A client's question waits this long for a fresh state."""
+"""How long a client's `tasks/get` waits for a fresh state before returning the cached one."""
 _FAILED_POLLS = 60
 _SHORTEST_KEPT_MS = 3600 * 1000
 _LONGEST_KEPT_MS = 30 * 24 * 3600 * 1000
@@ -36,37 +39,34 @@ _OF_AN_END = ("result", "error", "inputRequests", "statusMessage", "_meta")
 
 
 def is_handle(answer: ServerAnswer) -> bool:
-    """Whether an answer is the handle of a task."""
     return answer.result.get("resultType") == "task"
 
 
 async def call_to_the_end(session: Session, name: str, arguments: dict[str, Any]) -> ServerAnswer:
-    """Call a tool for epochfence itself. Raises the errors of `Session.ask`."""
+    """Call a tool for the proxy itself, waiting for any task. Raises SignInNeededError or ServerGoneError."""
     answer = await session.call_tool(name, arguments)
     return await ServerTask(session, answer).follow() if is_handle(answer) else answer
 
 
 class ServerTask:
-    """A task of a server: the fence asks for its state, and shows the client the decided end."""
+    """A task on the upstream server, and the view of it that the client gets."""
 
     def __init__(self, session: Session, handle: ServerAnswer, give_up: Callable[[], None] = lambda: None) -> None:
         self.session = session
         self.give_up = give_up
         self.task_id = str(handle.result.get("taskId"))
         self.state = handle.result
-        """The server's newest state."""
+        """The latest state reported by the server."""
         self.ended = asyncio.Event()
-        """Set when the server has nothing more to say."""
+        """Set when polling stops."""
         self._decided: Message | None = None
         self._notification: Message | None = None
         self._is_announced = False
         self._wanted = asyncio.Event()
         self._changed = asyncio.Event()
 
-    # ---- towards the server -----------------------------------------------------------------------------------------
-
     async def follow(self, on_progress: Callable[[], None] = lambda: None) -> ServerAnswer:
-        """Ask until the task has ended. Returns its result as the answer of a call. Raises ServerGoneError."""
+        """Poll until the task finishes, and return its outcome as a tool call response. Raises ServerGoneError."""
         failed_polls = 0
         try:
             while failed_polls < _FAILED_POLLS:
@@ -85,7 +85,7 @@ class ServerTask:
         return self._as_answer()
 
     async def _ask(self) -> Message | None:
-        """The state of the task. None if the question did not reach the server."""
+        """Fetch the task's state. Return None on a transport or authentication failure."""
         try:
             answer = await self.session.ask("tasks/get", {"taskId": self.task_id})
         except SignInNeededError:
@@ -95,14 +95,14 @@ class ServerTask:
         return answer.result or {**self.state, "status": "unknown"}
 
     async def _pause(self) -> None:
-        """Wait for the server's poll interval, within limits, or until the client wants a fresh state."""
+        """Wait for the server's suggested interval (clamped), or until an immediate poll is requested."""
         asked_ms = self.state.get("pollIntervalMs")
         pause_s = asked_ms / 1000 if isinstance(asked_ms, int | float) else _POLL_S
         await wait_for_event(self._wanted, min(max(pause_s, _SHORTEST_POLL_S), _LONGEST_POLL_S))
         self._wanted.clear()
 
     def _as_answer(self) -> ServerAnswer:
-        """The task's last state as the answer of a call. Without a result or an error, it counts as lost."""
+        """Convert the last state to a tool call response. With neither a result nor an error, it counts as lost."""
         status = self.state.get("status")
         if status == "completed" and isinstance(self.state.get("result"), dict):
             message = {"result": self.state["result"]}
@@ -114,20 +114,17 @@ class ServerTask:
 
     @property
     def kept_ms(self) -> int:
-        """The time for which the fence answers for the task."""
+        """How long the proxy serves requests about this task: the server's TTL, clamped."""
         ttl_ms = self.state.get("ttlMs")
         is_short = isinstance(ttl_ms, int | float) and ttl_ms < _LONGEST_KEPT_MS
         return int(max(self.state["ttlMs"], _SHORTEST_KEPT_MS)) if is_short else _LONGEST_KEPT_MS
 
     @property
     def waits_for_input(self) -> bool:
-        """Whether the task waits for the client's model or a user."""
         return self.state.get("status") == "input_required"
 
-    # ---- towards the client -----------------------------------------------------------------------------------------
-
     def decide(self, answer: Message, cancelled: str | None) -> None:
-        """Show the client this answer of the call from now on. `cancelled`: the text for a call that it cancelled."""
+        """Set the final state that the client sees. Pass `cancellation_text` if the client cancelled the call."""
         self._decided = self._without_an_end()
         if cancelled is not None:
             self._decided |= {"status": "cancelled", "statusMessage": cancelled}
@@ -139,11 +136,10 @@ class ServerTask:
         self._announce()
 
     def _without_an_end(self) -> Message:
-        """The server's newest state of the task, without its result, its error and its messages."""
         return {name: value for name, value in self.state.items() if name not in _OF_AN_END}
 
     async def for_client(self) -> Message:
-        """The result of the client's `tasks/get`. The task's end shows only once the fence has decided it."""
+        """Return the result for the client's `tasks/get`. A finished task shows as "working" until `set_outcome`."""
         if self._decided is None:
             self._changed.clear()
             self._wanted.set()
@@ -157,7 +153,7 @@ class ServerTask:
         return state | {"resultType": "complete"}
 
     def hides(self, notification: Message) -> bool:
-        """Whether the client must not get this notification now. One about the end is sent after the decision."""
+        """Trigger a poll, and return True to withhold the notification. Completion is reported after `set_outcome`."""
         self._wanted.set()
         params = object_in(notification, "params")
         if self._decided is None and params.get("status") in RUNNING:
@@ -168,7 +164,7 @@ class ServerTask:
         return True
 
     def _announce(self) -> None:
-        """Notify the client once of the task's decided end, after the server has sent its own notification."""
+        """Send the final state once, when both the fence's outcome and the server's notification have arrived."""
         if self._decided is not None and self._notification is not None and not self._is_announced:
             self._is_announced = True
             self.session.say_soon(to_line(with_state(self._notification, self._decided)))

@@ -1,4 +1,8 @@
-"""A tool as its server lists it: its parameters, and whether it only reads or has an effect."""
+"""Parses tool definitions from `tools/list`, and infers whether a tool has side effects.
+
+The server's `readOnlyHint` annotation takes precedence. Without it, the verbs in the name decide: `get_issue` is
+read-only, `get_or_create_user` is not. The proxy uses this to choose which tools to fence and to draft configs.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,30 +15,28 @@ from epochfence.text.names import words_of as words_of
 Schema = Mapping[str, Any]
 
 MAX_TOOL_PAGES: Final = 100
-"""The proxy reads at most this many pages of `tools/list` for itself, because a server's cursors may never end."""
+"""Page limit for the proxy's own `tools/list` requests, in case a server returns cursors forever."""
 _READING = (
     "check count describe diff download echo explain export fetch find get grep help inspect list lookup open "
     "ping preview print query read resolve search select show status tail tree validate view whoami"
 )
 _READS: Final = frozenset(_READING.split())
 _ONLY_READS: Final = frozenset(["describe", "find", "get", "list", "read", "search", "show", "view"])
-"""Unlike `open` or `resolve`, these verbs have no second meaning."""
+"""Excludes verbs such as `open` and `resolve`, which can also mean a write."""
 _MAY_DO_MORE: Final = frozenset(["and", "mark", "or"])
-"""With these words, a name such as `get_and_lock` or `mark_read` only looks like a reading."""
+"""Words that suggest a side effect despite a read verb, as in `get_and_lock` or `mark_read`."""
 _WRITING = (
     "add append clear create del delete edit insert move pop push put remove rename replace send set update write"
 )
 _WRITES: Final = frozenset(_WRITING.split())
 BODIES: Final = frozenset(["body", "content", "contents", "data", "text", "value"])
 NAMES: Final = ("path", "key", "name", "filename", "id")
-"""Parameters that name one thing."""
 _MAKES: Final = frozenset(["add", "append", "book", "create", "insert", "post", "reserve", "upload"])
-"""Verbs of tools that create objects. The object may have existed before the call, so an undo by arguments could remove
-too much."""
+"""The "created" object may have existed before the call, so undoing by arguments alone could delete too much."""
 
 
 class ObservedCalls(NamedTuple):
-    """The observations of one tool. `answers`: paths of the values in its answers."""
+    """Statistics recorded for one tool in observe mode. `answers` lists the JSON paths seen in its results."""
 
     calls: int = 0
     slowest_s: float = 0.0
@@ -46,11 +48,7 @@ NOTHING_SEEN = ObservedCalls()
 
 @dataclass(frozen=True)
 class ListedTool:
-    """A tool from the server's list.
-
-    `takes` and `gives` are the schemas of its arguments and its answer. `is_read_only` is its `readOnlyHint`, or None
-    without one. `seen`: observations of its calls.
-    """
+    """A tool definition from `tools/list`. `is_read_only` is None if the server gives no hint."""
 
     name: str
     takes: Schema = field(default_factory=dict)
@@ -58,23 +56,23 @@ class ListedTool:
     is_read_only: bool | None = None
     seen: ObservedCalls = NOTHING_SEEN
     is_idempotent: bool = False
-    """Whether the server says that a second, equal call has no further effect."""
+    """The server's `idempotentHint`."""
 
     @property
     def words(self) -> list[str]:
-        """The words of its name, each in the singular."""
+        """The words in the tool's name, singularized."""
         return words_of(self.name)
 
     @property
     def has_effect(self) -> bool:
-        """Whether the tool has an effect, by its `readOnlyHint`, or else by its name."""
+        """Whether the tool probably has side effects, judging by `readOnlyHint` or else its name."""
         if self.is_read_only is not None:
             return not self.is_read_only
         return not self.is_safe_to_call and not (_READS.intersection(self.words[:1]) and not self._names_a_change)
 
     @property
     def is_safe_to_call(self) -> bool:
-        """Whether the tool certainly only reads. Then `probe` may call it unasked, and no config needs to fence it."""
+        """Whether the tool is clearly read-only, so it needs no fence and `mcp probe` may call it freely."""
         if self.is_read_only is not None:
             return self.is_read_only
         if _MAY_DO_MORE.intersection(words_as_written(self.name)):
@@ -89,7 +87,7 @@ class ListedTool:
 
     @property
     def subject(self) -> str | None:
-        """The word after the verb of its name: "issue" for `jira_update_issue_status`. None if it has only one word."""
+        """The noun after the verb ("issue" in `jira_update_issue_status`), else the last word. None for one word."""
         words = self.words
         for verb, subject in pairwise(words):
             if verb in _WRITES or verb in _MAKES:
@@ -98,26 +96,24 @@ class ListedTool:
 
     @property
     def makes_something(self) -> bool:
-        """Whether the tool creates an object that may have existed before."""
         return any(word in _MAKES for word in self.words)
 
     @property
     def parameters(self) -> Mapping[str, Schema]:
-        """Name -> schema of a parameter."""
         return properties_of(self.takes)
 
     @property
     def required(self) -> list[str]:
-        """The required parameters. All parameters if the schema does not say it."""
+        """The required parameters, or all parameters if the schema lists none as required."""
         required = self.takes.get("required")
         if required:
             return [name for name in required if name in self.parameters]
         return list(self.parameters)
 
     def options_shared_with(self, other: "ListedTool") -> list[str]:
-        """The parameters that both tools have, and that the other does not require. They often say where or how much.
+        """Return the optional parameters of `other` that this tool also accepts, often a location or quantity.
 
-        Switches such as `force` are left out, because they mean something else for each tool.
+        Content parameters are excluded, as are boolean flags such as `force`, whose meaning differs between tools.
         """
         return [
             name
@@ -127,7 +123,6 @@ class ListedTool:
 
 
 def tool_of(listed: Mapping[str, Any], seen: ObservedCalls = NOTHING_SEEN) -> ListedTool:
-    """Read a tool from the answer to `tools/list`."""
     hints = as_object(listed.get("annotations"))
     is_read_only = hints.get("readOnlyHint", False if hints.get("destructiveHint") is True else None)
     gives = listed.get("outputSchema")
@@ -142,10 +137,9 @@ def tool_of(listed: Mapping[str, Any], seen: ObservedCalls = NOTHING_SEEN) -> Li
 
 
 def as_object(value: Any) -> Mapping[str, Any]:
-    """The value if it is a JSON object, and otherwise an empty one."""
     return value if isinstance(value, dict) else {}
 
 
 def properties_of(schema: Schema) -> Mapping[str, Schema]:
-    """The fields that the schema of an object describes: name -> schema."""
+    """Return the property schemas of an object schema, by name."""
     return {name: as_object(value) for name, value in as_object(schema.get("properties")).items()}

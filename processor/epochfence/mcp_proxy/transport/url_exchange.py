@@ -1,7 +1,9 @@
-"""The HTTP requests to a server behind a URL: their tokens, and the meaning of each way in which they fail.
+"""Authentication and failure classification for HTTP requests to an upstream MCP server. Used by `url_server`.
 
-The SDK's transport turns every failure into an error of the protocol, and drops the HTTP status. The fence needs it to
-know whether a tool may have run. Needs `epochfence[mcp-http]`.
+The SDK turns every failure into a JSON-RPC error and discards the HTTP status, which the fence needs in order to tell
+whether a tool may have run. So httpx hooks record it in an `HttpExchange`, and `classify_sdk_error` maps it to a
+`TransportFault`. For example, a 429 is REFUSED (nothing to undo) and a 504 is LOST (the tool may have run). Requires
+`epochfence[mcp-http]`.
 """
 
 import json
@@ -31,10 +33,11 @@ _CONNECT_S: Final = 30.0
 _OLD_TRANSPORT_S: Final = 5.0
 _NEVER_SENT: Final = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout, httpx2.LocalProtocolError)
 _MAY_HAVE_RUN: Final = (303, 408, 499)
-"""303 points to a result. With the others, a gateway says that it has stopped waiting."""
+"""Non-5xx statuses after which the tool may have run: 303 points to a result, and the others are gateway timeouts."""
 _SDK_NO_ANSWER: Final = ("Failed to parse ", "SSE stream ", "Unexpected content type", "server answered a request with")
+"""Prefixes of the error messages that the SDK synthesizes for an unreadable response."""
 _SDK_NO_BODY: Final = ("Server returned an error response", "Session terminated", "Not Found")
-"""The beginnings of the errors that the SDK makes up: for an answer that it cannot read, and for a bare status."""
+"""The messages that the SDK synthesizes for an HTTP error without a JSON-RPC body."""
 _SCOPE: Final = re.compile(r'(?<![\w-])scope\s*=\s*(?:"([^"]*)"|([^\s,]*))', re.IGNORECASE)
 _LOGIN: Final = "run `epochfence mcp login` with the config or the server's URL"
 OLD_TRANSPORT: Final = (
@@ -44,7 +47,7 @@ OLD_TRANSPORT: Final = (
 
 
 class Exchange(OpenRequest):
-    """A request, and the head of the server's last HTTP response to it. `status` is None until there is one."""
+    """A JSON-RPC request with the status and headers of its latest HTTP response. `status` is None until then."""
 
     def __init__(self, request: JSONRPCRequest) -> None:
         super().__init__(number=request.id, method=request.method)
@@ -55,22 +58,22 @@ class Exchange(OpenRequest):
 
     @property
     def is_own(self) -> bool:
-        """Whether epochfence has made the request, and not a client."""
+        """Whether the request originated in the proxy rather than a client."""
         return str(self.request.id).startswith(OWN_ID)
 
 
 EXCHANGE: Final[ContextVar[Exchange | None]] = ContextVar("exchange", default=None)
-"""The SDK sends a message in the context of its sender, and hands on the server's messages about it in the same one."""
+"""Links httpx hooks and incoming messages to their request. The SDK propagates the sender's context to both."""
 
 
 Token = tuple[Login, UserAuth] | Passed | None
 
 
 class _MaskingClient(httpx2.AsyncClient):
-    """The HTTP client for the SDK. The server gets halves of characters as they were sent, and the SDK gets masks."""
+    """An HTTP client that hides lone surrogates from the SDK but keeps them on the wire (see `invalid_unicode`)."""
 
     def build_request(self, *arguments: Any, **options: Any) -> httpx2.Request:
-        """Build a request whose JSON has no masks."""
+        """Build a request, restoring masked surrogates in its JSON body."""
         message = options.pop("json", None)
         if message is None:
             return super().build_request(*arguments, **options)
@@ -80,7 +83,7 @@ class _MaskingClient(httpx2.AsyncClient):
         return request
 
     async def send(self, *arguments: Any, **options: Any) -> httpx2.Response:
-        """Send a request. Each way to read the response's body uses `aiter_bytes`, and so gets the masks."""
+        """Send a request and mask the response body by patching `aiter_bytes`, which all read methods use."""
         response = await super().send(*arguments, **options)
         read_body = response.aiter_bytes
 
@@ -92,7 +95,7 @@ class _MaskingClient(httpx2.AsyncClient):
 
 
 class HttpAccess:
-    """The credentials with which a server is called: headers of the config, and a login or a client's own token."""
+    """Credentials for an upstream server: configured headers, plus a stored login or a client's forwarded token."""
 
     def __init__(self, headers: Mapping[str, str], user: str, token: Token) -> None:
         self._headers = headers
@@ -108,24 +111,24 @@ class HttpAccess:
             self._auth = LoginAuth(user, *token)
 
     def client(self) -> httpx2.AsyncClient:
-        """A new HTTP client with these credentials."""
         return _MaskingClient(
             headers=dict(self._headers),
             auth=self._auth,
             verify=certificates(),
-            timeout=httpx2.Timeout(_CONNECT_S, read=None),  # the server may ask a user before it answers
+            # No read timeout: the server may wait for user input before responding.
+            timeout=httpx2.Timeout(_CONNECT_S, read=None),
             limits=httpx2.Limits(max_connections=None),  # a cancelled call may keep its connection for ever
             event_hooks={"request": [_note_request], "response": [_note_response, self._note_missing_scopes]},
         )
 
     async def _note_missing_scopes(self, response: httpx2.Response) -> None:
-        """Store the scopes that a 403 names, so that the next `login` asks for them."""
+        """Store the scopes listed in a 403, so that the next `mcp login` requests them."""
         if self.login is not None and response.status_code == 403:
             with suppress(OSError):
                 self.login.add_wanted_scopes(missing_scopes(response.headers.get("www-authenticate", "")))
 
     def who_must_sign_in(self) -> str:
-        """A sentence for a user, after the server has asked for a token."""
+        """Return instructions for the user after an authentication failure."""
         if self.passed is not None:
             return f"{self._user if self.passed.authorization else 'the user'} must sign in, in their MCP client"
         if self._auth is not None:
@@ -137,19 +140,19 @@ class HttpAccess:
 
 @cache
 def certificates() -> SSLContext:
-    """The trusted certificates. Loading them takes longer than a call, so all clients share them."""
+    """Return a shared SSL context. Loading the CA certificates takes longer than a tool call."""
     context: SSLContext = httpx2.create_ssl_context()
     return context
 
 
 async def _note_request(request: httpx2.Request) -> None:
-    """A hook of httpx: forget the status of an earlier try of the current request."""
     if request.method == "POST" and (exchange := EXCHANGE.get()) is not None:
-        exchange.status = None  # after a 401 the request is sent again, and may then run
+        # A request retried after a 401 may run, so the previous attempt's status no longer applies.
+        exchange.status = None
 
 
 async def _note_response(response: httpx2.Response) -> None:
-    """A hook of httpx: note the status and the headers for the current request. Refuse a body over the limit."""
+    """Record the status and headers in the current exchange, and reject an oversized body."""
     if response.request.method == "POST" and (exchange := EXCHANGE.get()) is not None:
         exchange.status = response.status_code
         exchange.headers = response.headers
@@ -160,7 +163,7 @@ async def _note_response(response: httpx2.Response) -> None:
 
 
 class _PassedAuth(httpx2.Auth):
-    """Sends a client's own token. If the server refuses it for an undo, the newest token of its user is tried."""
+    """Sends the client's token. After a 401, proxy requests such as undos are retried with the user's latest token."""
 
     requires_request_body = True
 
@@ -168,20 +171,20 @@ class _PassedAuth(httpx2.Auth):
         self._passed = passed
 
     async def async_auth_flow(self, request: httpx2.Request) -> AsyncGenerator[httpx2.Request, httpx2.Response]:
-        """Send the request with the client's token. After a 401, a request of epochfence tries the newest one."""
         if (sent := self._passed.authorization) is not None:
             request.headers["Authorization"] = sent
         response = yield request
         exchange = EXCHANGE.get()
         newest = self._passed.newest
-        is_ours = exchange is None or exchange.is_own  # a notification or the end of a session changes nothing
+        # Without an exchange, this is a notification or session teardown, which changes no data.
+        is_ours = exchange is None or exchange.is_own
         if response.status_code == 401 and is_ours and newest is not None and newest != sent:
             request.headers["Authorization"] = newest
             yield request
 
 
 def missing_scopes(challenge: str) -> list[str]:
-    """The scopes that a header `WWW-Authenticate` names for the error `insufficient_scope`."""
+    """Return the scopes in a `WWW-Authenticate` header that reports `insufficient_scope`."""
     named = _SCOPE.search(challenge)
     return [] if named is None or "insufficient_scope" not in challenge else (named[1] or named[2] or "").split()
 
@@ -189,9 +192,9 @@ def missing_scopes(challenge: str) -> list[str]:
 def fault_in(
     exchange: Exchange, sdk_error: JSONRPCError, cause: Exception | None, access: HttpAccess
 ) -> Message | None:
-    """The error for the client, if the transport has failed. None if `sdk_error` is the server's own answer.
+    """Return an error response tagged with a `TransportFault`, or None if `sdk_error` came from the server itself.
 
-    `cause`: the exception that the SDK has caught.
+    `cause` is the exception that the SDK caught, if any.
     """
     request_id = exchange.request.id
     status = exchange.status
@@ -201,9 +204,9 @@ def fault_in(
         return fault_error(request_id, TransportFault.LOST, too_long("the answer of the server"))
     if status is not None and 200 <= status < 300:
         is_lost = cause is not None or text.startswith(_SDK_NO_ANSWER)
-        # The SDK's text may quote the answer.
         if not is_lost:
             return None
+        # Use a fixed message, because the SDK's may quote the response body.
         return fault_error(request_id, TransportFault.LOST, "the server's answer broke off or is no message")
     if isinstance(cause, OAuthError) and not isinstance(cause, AuthorizationRequiredError) and status != 403:
         return fault_error(
@@ -220,7 +223,8 @@ def fault_in(
     if status is None:
         return fault_error(request_id, TransportFault.LOST, "the connection to the server broke before its answer")
     has_servers_text = cause is None and text not in _SDK_NO_BODY
-    if has_servers_text and status in (400, 404):  # the statuses of the protocol's own errors
+    # MCP uses these statuses for ordinary JSON-RPC errors.
+    if has_servers_text and status in (400, 404):
         return None
     data: dict[str, Any] = {}
     if retry_after := exchange.headers.get("retry-after"):
@@ -232,7 +236,7 @@ def fault_in(
 
 
 async def speaks_old_transport(url: str, access: HttpAccess) -> bool:
-    """Whether the URL is a stream of HTTP+SSE. Its first event names the address for messages."""
+    """Return whether the URL uses the legacy HTTP+SSE transport, whose stream starts with an `endpoint` event."""
     EXCHANGE.set(None)
     with suppress(httpx2.HTTPError, httpx2.SSEError, OAuthError, TimeoutError):
         async with (

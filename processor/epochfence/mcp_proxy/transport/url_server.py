@@ -1,4 +1,13 @@
-"""A real server behind a URL. It gets and sends lines like a server process. Needs `epochfence[mcp-http]`."""
+"""Adapts a streamable HTTP MCP server to the line-based `UpstreamServer` interface.
+
+The daemon's `Session` treats it like a subprocess. A stdio client knows nothing about HTTP, so this module recovers
+from two rejections itself, retrying a request at most once:
+
+- The server has lost the session: open a new one (see `UrlServer`).
+- `Mcp-Param-*` headers are missing: fetch the tool schemas, which say what arguments to mirror as headers.
+
+Requires `epochfence[mcp-http]`.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -68,23 +77,22 @@ _LEAVE_S = 5.0
 _GREETING_S = 60.0
 _LISTING_ID: Final = f"{OWN_ID}tools"
 _REPEATED_ID: Final = f"{OWN_ID}again"
-"""The id of a repeated `initialize`."""
 _READY: Final = {"jsonrpc": "2.0", "method": "notifications/initialized"}
 
 
 class _Incoming(NamedTuple):
-    """A message and its link. Without a message, the link has ended. Without a link, all have ended."""
+    """An item in the incoming queue. A None `message` means the session closed; a None `session` means shutdown."""
 
     link: "_UrlSession | None"
     message: SessionMessage | None
     about: Exchange | None = None
-    """The request on whose stream the message came."""
+    """The request whose response stream carried the message."""
 
 
 class _UrlSession:
-    """One session with the server, also called a link. `open` has its requests without an answer.
+    """One MCP session with the upstream server.
 
-    It has its own task, because the SDK's transport must end in the task that began it.
+    It runs in its own task, because the SDK's transport context must be entered and exited in the same task.
     """
 
     def __init__(self, url: str, access: HttpAccess, incoming: "asyncio.Queue[_Incoming]") -> None:
@@ -97,7 +105,7 @@ class _UrlSession:
         self.task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
-        """Hold the SDK's transport open until `leave` is called. If it ends earlier, report that in the queue."""
+        """Keep the SDK transport open until `close` is called. If it closes early, report that through the queue."""
         EXCHANGE.set(None)
         try:
             async with (
@@ -124,7 +132,6 @@ class _UrlSession:
                 self._incoming.put_nowait(_Incoming(self, None))
 
     async def _read(self, incoming: Any) -> None:
-        """Put each message of the server into the shared queue, with the request on whose stream it came."""
         async for received in incoming:
             if isinstance(received, SessionMessage):
                 self._incoming.put_nowait(_Incoming(self, received, incoming.last_context.get(EXCHANGE)))
@@ -132,7 +139,7 @@ class _UrlSession:
                 log.warning("the server sent something that is not a message", kind=type(received).__name__)
 
     async def send(self, message: SessionMessage) -> None:
-        """Send a message. If the session has ended, the message is dropped."""
+        """Send a message, or drop it if the session has closed."""
         exchange = None
         if isinstance(message.message, JSONRPCRequest):
             exchange = Exchange(message.message)
@@ -144,24 +151,23 @@ class _UrlSession:
                 await self._outgoing.send(message)
 
     async def leave(self) -> None:
-        """End the session, also at the server."""
+        """Close the transport, which also terminates the session on the server."""
         self._leaving.set()
         await asyncio.wait([self.task], timeout=_LEAVE_S)
         self.task.cancel()
 
 
 class UrlServer:
-    """A real server behind a URL, which gets and gives lines like a process.
+    """An `UpstreamServer` reached over HTTP.
 
-    After a restart, a server does not know its sessions any more. A client over stdio has no sessions and cannot react.
-    So after the first refused request:
+    A server loses its sessions when it restarts. On the first "session not found" error:
 
-    1. A new link sends the client's `initialize` again. The client's messages wait for the answer.
-    2. The old link stays until each of its requests has an answer, because some may still run. Only refused requests
-       are sent again.
-    3. If the server does not begin a session, each waiting request gets an error. The next request retries.
+    1. A new session replays the client's `initialize`. Client messages are queued until it completes.
+    2. The old session stays open until its requests complete, since some may still be running. Only rejected requests
+       are retried.
+    3. If the renewal fails, every queued request gets an error. The next request triggers another attempt.
 
-    `names_requests`: a log message names the request on whose stream it came, because clients share this connection.
+    `tag_log_messages` adds the related request id to log messages, for routing when clients share this connection.
     """
 
     def __init__(
@@ -175,23 +181,22 @@ class UrlServer:
         self._initialize: JSONRPCRequest | None = None
         self._parameter_headers: dict[str, dict[tuple[str, ...], str]] = {}
         self._is_greeted = True
-        """False after the server has forgotten the session, until it has begun another."""
+        """False from the time the server reports an unknown session until it has been renewed."""
         self._waiting: list[Any] = []
-        """Messages of the client for the next session."""
+        """Client messages waiting for the session to be renewed."""
         self._repeated: set[str] = set()
-        """Requests that were repeated once. They are not repeated again."""
         self._without_headers: list[JSONRPCRequest] = []
-        """Calls that wait for the list of tools, which says the arguments that must also be headers."""
         self._pages = 0
         self._leaving = RunningTasks()
         self._input_has_ended = False
 
     async def start(self) -> None:
-        """Prepare the first session. If the server does not answer, each request gets an error."""
+        """Create the first session. An unreachable server is reported later, as an error for each request."""
         self._links = [_UrlSession(self._url, self._access, self._incoming)]
+        """The last session is the current one. Earlier ones are draining."""
 
     async def send(self, line: bytes) -> None:
-        """Send a message. While the session is being renewed, the message waits."""
+        """Send a message, or queue it while the session is being renewed."""
         try:
             message = jsonrpc_message_adapter.validate_json(masked(line), by_name=False)
         except ValidationError:
@@ -204,7 +209,7 @@ class UrlServer:
                 self._access.passed.renew(params.get("authorization"))
             return
         if method == "notifications/cancelled" and self._version is None:
-            # Without a session, the SDK cancels by closing the request's stream, so no answer will come.
+            # In the sessionless protocol, the SDK cancels by closing the request's stream, so no response will arrive.
             self._links[-1].open.pop(params.get("requestId"))
         if _begins_a_session(message):
             self._initialize = message
@@ -218,10 +223,10 @@ class UrlServer:
             await self._renew_session()
 
     async def _refuse(self, line: bytes) -> None:
-        """Handle a line that the SDK does not take as one message.
+        """Handle a line that the SDK cannot parse as a single message.
 
-        The messages of a batch are sent one by one, because protocols after 2025-03-26 have no batches. Anything else
-        is refused, a request under its own id, so that its client does not wait.
+        Split a batch, since MCP dropped batching after 2025-03-26. Reject anything else, echoing the request id if
+        there is one so that the client does not hang.
         """
         try:
             parsed = parse_line(masked(line))
@@ -240,17 +245,17 @@ class UrlServer:
         )
 
     async def _send(self, message: Any) -> None:
-        """Send a message in the newest session, with the headers that it needs."""
+        """Send a message on the current session, with the headers that MCP requires."""
         headers = self._headers_of(message) if not _begins_a_session(message) else None
         await self._links[-1].send(SessionMessage(message, ClientMessageMetadata(headers=headers)))
 
     def _headers_of(self, message: Any) -> dict[str, str] | None:
-        """The HTTP headers that the protocol requires for a message."""
         params: dict[str, Any] = getattr(message, "params", None) or {}
         meta = params.get("_meta")
         version = meta.get(VERSION_KEY) if isinstance(meta, dict) else None
         if version is None:
             return None if not self._version else {MCP_PROTOCOL_VERSION_HEADER: self._version}
+        # MCP 2026-07-28 also mirrors the method, the target's name and selected tool arguments in headers.
         headers = {MCP_PROTOCOL_VERSION_HEADER: version, MCP_METHOD_HEADER: message.method}
         name = params.get(messages.name_parameter(message.method) or NAME_BEARING_METHODS.get(message.method, ""))
         if isinstance(name, str):
@@ -260,12 +265,12 @@ class UrlServer:
         return headers
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """The server's messages, until its session has ended, or the input has and all requests are answered."""
+        """Yield server messages until the current session closes, or input is closed and no requests remain."""
         while True:
             link, received, about = await self._incoming.get()
             if link is None or (received is None and link is self._links[-1]):
                 return
-            # Without a message, a former session has ended.
+            # Here, `received` is None only if an old, draining session has closed.
             for_client = self._lost_with(link) if received is None else await self._for_client(link, received, about)
             for message in for_client:
                 yield unmasked(_line_of(message))
@@ -274,22 +279,21 @@ class UrlServer:
 
     @property
     def _has_open_requests(self) -> bool:
-        """Whether a request has no answer yet."""
         return any(link.open for link in self._links) or any(
             isinstance(message, JSONRPCRequest) for message in self._waiting
         )
 
     def _lost_with(self, link: _UrlSession) -> list[Any]:
-        """Answers for the requests that were still open when their session ended."""
+        """Remove a closed session, and return an error response for each request still open on it."""
         lost = link.open.pop_all()
         if link in self._links:
             self._links.remove(link)
         return [fault_error(exchange.request.id, TransportFault.LOST, "the session has ended") for exchange in lost]
 
     async def _for_client(self, link: _UrlSession, received: SessionMessage, about: Exchange | None) -> list[Any]:
-        """The messages for the client that follow from a message of the server.
+        """Process a server message and return the messages to send to the client.
 
-        There are none if the request is repeated, in a new session or with its headers, or if it was the proxy's own.
+        The list is empty if the request will be retried or was internal to this class.
         """
         message = received.message
         if not isinstance(message, JSONRPCResponse | JSONRPCError):
@@ -322,7 +326,7 @@ class UrlServer:
         return for_client
 
     async def _explained(self, exchange: Exchange, sdk_error: JSONRPCError, cause: Exception | None) -> JSONRPCError:
-        """The server's own error, or an error that says how the transport has failed."""
+        """Replace an error synthesized by the SDK with a transport fault. Return the server's own errors unchanged."""
         fault = fault_in(exchange, sdk_error, cause, self._access)
         is_first = _begins_a_session(exchange.request) and exchange.status in (400, 404, 405)
         if is_first and await speaks_old_transport(self._url, self._access):
@@ -332,9 +336,9 @@ class UrlServer:
         return JSONRPCError.model_validate(fault)
 
     async def _repeat_with_headers(self, refused: JSONRPCRequest) -> None:
-        """Repeat a call that lacked its `Mcp-Param-*` headers, after listing the tools, whose schemas name them.
+        """Queue a call rejected for its `Mcp-Param-*` headers, and fetch the tool schemas that define them.
 
-        This happens on a link that has seen no list yet, such as that of an undo.
+        This happens on a connection that has not seen `tools/list` yet, such as one opened for an undo.
         """
         self._repeated.add(str(refused.id))
         self._without_headers.append(refused)
@@ -344,7 +348,7 @@ class UrlServer:
             await self._send(JSONRPCRequest(jsonrpc="2.0", id=_LISTING_ID, method="tools/list", params={"_meta": meta}))
 
     async def _go_on_listing(self, request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> None:
-        """Take a page of the tools, and ask for the next. After the last, repeat the calls that have waited."""
+        """Record a page of `tools/list` and request the next. After the last page, retry the queued calls."""
         result = answer.result if isinstance(answer, JSONRPCResponse) else {}
         self._learn(result)
         self._pages += 1
@@ -360,7 +364,7 @@ class UrlServer:
             await self._send(call)
 
     def _learn(self, result: dict[str, Any]) -> None:
-        """Remember what later headers need from a result: the protocol's version, and each tool's header parameters."""
+        """Record the protocol version and each tool's header parameters, if present, for `_build_headers`."""
         if isinstance(result.get("protocolVersion"), str):
             self._version = result["protocolVersion"]
         tools = result.get("tools")
@@ -369,7 +373,7 @@ class UrlServer:
                 self._parameter_headers[tool["name"]] = x_mcp_header_map(tool.get("inputSchema"))
 
     async def _repeat(self, link: _UrlSession, refused: JSONRPCRequest) -> None:
-        """Send a request again that the server has refused, because it did not know the session."""
+        """Retry a request that failed with "session not found", renewing the session if necessary."""
         self._repeated.add(str(refused.id))
         if self._is_greeted and link is not self._links[-1]:  # the session was renewed for another request
             await self._send(refused)
@@ -380,7 +384,7 @@ class UrlServer:
             await self._renew_session()
 
     async def _renew_session(self) -> None:
-        """Open a new link, and send the client's `initialize` on it again."""
+        """Open a new session and replay the client's `initialize` on it."""
         assert self._initialize is not None, "only a session can be forgotten"
         log.info("the server has forgotten the session, and a new one is begun")
         link = _UrlSession(self._url, self._access, self._incoming)
@@ -391,13 +395,13 @@ class UrlServer:
         await self._send(self._initialize.model_copy(update={"id": _REPEATED_ID}))
 
     def _wait_no_longer(self, link: _UrlSession) -> None:
-        """Give the repeated `initialize` of a link an error, if the server has not answered it by now."""
+        """Fail the replayed `initialize` if it is still pending."""
         if link.open.pop(_REPEATED_ID) is not None:
             error = fault_error(_REPEATED_ID, TransportFault.REFUSED, "the server does not begin a session")
             self._incoming.put_nowait(_Incoming(link, SessionMessage(JSONRPCError.model_validate(error))))
 
     async def _begin(self, answer: JSONRPCResponse | JSONRPCError) -> list[Any]:
-        """Continue in the new session, or answer the requests that wait for it."""
+        """Handle the replayed `initialize`'s response: flush the queue on success, or return errors for it."""
         if isinstance(answer, JSONRPCError):
             waiting = self._waiting
             self._waiting = []
@@ -411,19 +415,18 @@ class UrlServer:
         return []
 
     def _leave_former(self) -> None:
-        """End the former sessions without open requests."""
         for link in [former for former in self._links[:-1] if not former.open]:
             self._links.remove(link)
             self._leaving.spawn(link.leave())
 
     def end_input(self) -> None:
-        """Let `lines` end when all requests have their answers."""
+        """Make `lines` stop once all requests have completed."""
         self._input_has_ended = True
         if not self._has_open_requests:
             self._incoming.put_nowait(_Incoming(None, None))
 
     async def close(self) -> None:
-        """End `lines`, and every session at the server."""
+        """Stop `lines` and close all sessions."""
         self._incoming.put_nowait(_Incoming(None, None))
         await asyncio.gather(*(link.leave() for link in self._links), *self._leaving)
 
@@ -437,7 +440,7 @@ def url_server_of(
     *,
     names_requests: bool,
 ) -> UrlServer:
-    """The server behind the URL of a config, with the credentials of one client. Raises EpochfenceError."""
+    """Create a `UrlServer` with one client's credentials. Raises EpochfenceError."""
     assert config.url is not None, "the config was checked"
     token: Token = passed
     if user and passed is None:
@@ -446,18 +449,18 @@ def url_server_of(
 
 
 def _begins_a_session(message: Any) -> TypeGuard[JSONRPCRequest]:
-    """Whether a message is the `initialize` of a session. In protocol 2026-07-28 that is only an unknown method."""
+    """Return whether a message starts a session. In MCP 2026-07-28, `initialize` is just an unknown method."""
     is_named = isinstance(message, JSONRPCRequest) and message.method == "initialize"
     return is_named and VERSION_KEY not in object_in(message.params or {}, "_meta")
 
 
 def _lacks_headers(request: JSONRPCRequest, answer: JSONRPCResponse | JSONRPCError) -> bool:
-    """Whether the server has refused a call because its `Mcp-Param-*` headers do not match its arguments."""
+    """Return whether a tool call was rejected because its `Mcp-Param-*` headers do not match its arguments."""
     return request.method == "tools/call" and isinstance(answer, JSONRPCError) and answer.error.code == HEADER_MISMATCH
 
 
 def _not_sent(request: JSONRPCRequest, refusal: JSONRPCError) -> Message:
-    """The error for a request that has waited in vain for a session."""
+    """Build the error for a queued request that was not sent because session renewal failed."""
     error = refusal.model_dump(mode="json", exclude_unset=True)
     if messages.fault_of(error) is TransportFault.SIGN_IN:
         return {**error, "id": request.id}
@@ -465,7 +468,7 @@ def _not_sent(request: JSONRPCRequest, refusal: JSONRPCError) -> Message:
 
 
 def _line_of(message: Any) -> bytes:
-    """A message as a line. An answer over the limit becomes an error, and counts as lost."""
+    """Serialize a message, replacing an oversized response with a LOST transport fault."""
     if isinstance(message, dict):
         return to_line(message)
     line: bytes = message.model_dump_json(by_alias=True, exclude_unset=True).encode() + b"\n"
