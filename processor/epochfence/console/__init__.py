@@ -1,1 +1,1 @@
-"""The console: the audit's pages, live and read only. It needs the extra `console`. See docs/guides/operate.md."""
+"""A read-only web UI that serves the audit pages live. Requires the `console` extra; see docs/guides/operate.md."""

@@ -1,10 +1,10 @@
-"""Decides which requests may read the console's pages, which show arguments and answers.
+"""Access control for the web console, whose pages expose tool arguments and results.
 
-With a token, each request must have it. Without one, the console listens only on this machine. A web page in the user's
-browser can still send requests there:
+If a token is configured, every request must present it. Otherwise the console only listens on loopback, where a
+malicious page in the user's browser could still reach it in two ways:
 
-1. It can give its own name the address 127.0.0.1 (DNS rebinding). Then the header Host has that name.
-2. It can fetch or embed a page. Then the browser sends Origin or Sec-Fetch-Site.
+1. DNS rebinding: the page's host name resolves to 127.0.0.1. The Host header reveals this.
+2. Cross-origin fetches and embeds. The Origin or Sec-Fetch-Site header reveals these.
 """
 
 import base64
@@ -21,7 +21,7 @@ _TOKEN_MIN_CHARACTERS = 16
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a name or an address means this machine, without a look-up."""
+    """Return whether `host` is localhost or a loopback address. Does no DNS lookup."""
     try:
         return host.lower() == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -29,7 +29,7 @@ def is_loopback(host: str) -> bool:
 
 
 class AccessRules:
-    """The rules for a console that listens on `host`. Raises UsageError if it needs a token, or the token is weak."""
+    """Guards a console that listens on `host`. Raises UsageError if the token is too short, or needed but unset."""
 
     def __init__(self, host: str, token: str | None) -> None:
         how = f"set {TOKEN_VARIABLE}, for example to the output of `openssl rand -hex 16`"
@@ -40,7 +40,7 @@ class AccessRules:
         self._token = token.encode(errors="surrogateescape") if token else None
 
     def refusal(self, headers: Mapping[str, str]) -> tuple[HTTPStatus, str] | None:
-        """Why a request is refused, or None. The names of the headers are in lower case."""
+        """Return (status, message) if the request is denied, else None. Header names must be lowercase."""
         host = headers.get("host", "")
         origin = headers.get("origin")
         if self._token is None and not is_loopback(_name_in(host)):
@@ -55,7 +55,7 @@ class AccessRules:
 
 
 def _name_in(host: str) -> str:
-    """The name in a Host header, without its port. Empty if the header is not valid."""
+    """Return the Host header without its port, or "" if it is invalid."""
     try:
         if "@" in host:
             return ""
@@ -65,7 +65,7 @@ def _name_in(host: str) -> str:
 
 
 def _token_in(headers: Mapping[str, str]) -> bytes:
-    """The token in the Authorization header: the password of Basic, or the text after any other scheme."""
+    """Return the Basic auth password, or the credentials of any other Authorization scheme."""
     scheme, _, given = headers.get("authorization", "").partition(" ")
     try:
         if scheme.lower() == "basic":

@@ -1,4 +1,8 @@
-"""The first page's charts of outcomes over time. They show when an incident began, and whether it has ended."""
+"""Stacked bar charts of call outcomes over time, for the console's dashboard.
+
+They show when an incident began and whether it is over. The input, `buckets`, maps the start of each time bucket to its
+call counts by state. DONE means succeeded, and NEEDS_A_PERSON means escalated to an operator.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -16,18 +20,18 @@ _MIN_WIDTH_MS = 1_000
 _DAY_MS = 86_400_000
 _MARGIN_BARS = 5
 _NOT_DONE = [state for state in reversed(State) if state is not State.DONE]
-"""The escalated calls come first, so that they stand on the axis."""
+"""Reversed, so that escalated calls are at the bottom of each bar."""
 
 
 class Tick(NamedTuple):
-    """A label of the time axis, and its distance from the left end."""
+    """A label on the time axis, at `percent` of its width."""
 
     percent: float
     text: str
 
 
 class TimeChart(NamedTuple):
-    """A chart whose bars have the calls that began in `bar_ms`."""
+    """A chart in which each bar counts the calls that started within a period of `bar_ms`."""
 
     chart: Chart
     bar_ms: int
@@ -35,15 +39,15 @@ class TimeChart(NamedTuple):
 
 
 def interval_ms(span_ms: int, max_intervals: int, at_least_ms: int = _MIN_WIDTH_MS) -> int:
-    """The shortest round interval of which fewer than `max_intervals` fill the span."""
+    """Return the shortest round interval that divides the span into fewer than `max_intervals` parts."""
     fitting = (width for width in WIDTHS_MS if width >= at_least_ms and span_ms < width * max_intervals)
     return next(fitting, WIDTHS_MS[-1])
 
 
 def time_charts(buckets: Mapping[int, Counter[State]], bucket_ms: int, since_ms: int, now_ms: int) -> list[TimeChart]:
-    """All calls until now, and those that are not done, which the others would hide.
+    """Return a chart of all calls, and one without the successful calls, which would dwarf the rest.
 
-    While calls are escalated, the second chart zooms in on the time in which they began.
+    If any calls are escalated, the second chart zooms in on the period in which they started.
     """
     if not buckets:
         return []
@@ -81,7 +85,7 @@ def _time_chart(
 
 
 def _ticks(first_ms: int, span_ms: int) -> list[Tick]:
-    """Labels at round times in UTC. None is so near to an end that its text would be cut."""
+    """Return labels at round UTC times, omitting those that would be clipped at the edges."""
     rough_ms = interval_ms(span_ms, 4 * _MAX_TICKS)
     steps_ms = (step for step in count(rough_ms, rough_ms) if _DAY_MS % step == 0 or step % _DAY_MS == 0)
     step_ms = next(step for step in steps_ms if span_ms <= step * _MAX_TICKS)

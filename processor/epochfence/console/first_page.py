@@ -1,4 +1,8 @@
-"""The content of the console's first page. Two threads follow the log, so that a request never waits for it."""
+"""The data behind the console's dashboard, kept current in the background so that requests never wait for the log.
+
+One thread tracks the escalated calls, which are waiting for an operator. Another counts the recent calls by outcome. An
+`Archive` is a reader of the log, and a `Story` is a call's summary.
+"""
 
 import threading
 import time
@@ -21,16 +25,16 @@ log = Log()
 
 _LOOK_EVERY_S = 1.0
 _COST_FACTOR = 10
-"""After a count, the next one waits for ten times its duration."""
+"""To limit CPU use, each recount is followed by a delay of this many times its duration."""
 _FORGET_EVERY_S = 60.0
 _STALE_S = 30.0
 _END_S = 2.0
 _MAX_BUCKETS = 3_000
-"""Many more than a chart has bars, so that it can zoom in."""
+"""Far more than a chart has bars, to leave resolution for zooming in."""
 
 
 class Counts(NamedTuple):
-    """The calls of the console's range of time. `over_time` has buckets of `width_ms`."""
+    """Call counts within the dashboard's time window. `over_time` has buckets of `width_ms`."""
 
     by_tool: dict[str, Counter[State]]
     over_time: dict[int, Counter[State]]
@@ -39,18 +43,19 @@ class Counts(NamedTuple):
 
 
 class FirstPage(NamedTuple):
-    """`counts` is None until the range has been read. `trouble` says why the view may be out of date."""
-
     waiting: list[Story]
+    """The escalated calls."""
     counts: Counts | None
+    """None until the time window has been read."""
     trouble: str
+    """Why the data may be stale, or ""."""
     groups: list[EscalatedGroup]
 
 
 class LogFollower:
-    """Follows a log while its `with` block lasts. Each thread opens an archive of its own.
+    """A context manager that tails the log. Each of its threads opens its own reader.
 
-    Entering returns when the calls that need an operator are known. It raises the errors of `CallsNeedingAPerson`.
+    Entering blocks until the escalated calls are loaded, and re-raises any error from loading them.
     """
 
     def __init__(self, open_archive: Callable[[], Archive], window_ms: int) -> None:
@@ -76,7 +81,7 @@ class LogFollower:
         return self
 
     def begin_counting(self) -> None:
-        """Call it once, when the server has started. Counting a long log would slow that start down many times."""
+        """Start the counting thread. Call once, after the server is up: counting would greatly slow its startup."""
         self._threads[1].start()
 
     def __exit__(self, *_: object) -> None:
@@ -85,7 +90,6 @@ class LogFollower:
             thread.join(_END_S)
 
     def view(self) -> FirstPage:
-        """The newest content."""
         errors = [str(error) or type(error).__name__ for error in list(self._errors.values())]
         if time.monotonic() - self._read_at_s > _STALE_S:
             errors.append(f"it has not answered for more than {_STALE_S:.0f} s")
@@ -93,11 +97,11 @@ class LogFollower:
         return FirstPage(stories, self._counts, f"The log cannot be read: {errors[0]}" if errors else "", groups)
 
     def _run_until_closed(self, work: Callable[[], None]) -> None:
-        """Run `work` again after each error. The page shows the error until `work` has read the log again."""
+        """Restart `work` after any error. The error is stored under its function name until `work` clears it."""
         while not self._over.is_set():
             try:
                 work()
-            except Exception as error:  # the page must say that it is out of date
+            except Exception as error:
                 if not isinstance(error, EpochfenceError):
                     log.exception("the console has found a bug in itself")
                 self._errors[work.__name__] = error
@@ -105,7 +109,7 @@ class LogFollower:
                 self._over.wait(5 * _LOOK_EVERY_S)
 
     def _follow_waiting(self) -> None:
-        """Read the calls that need an operator once a second, until the follower is closed."""
+        """Poll the escalated calls until the follower is closed."""
         waiting = CallsNeedingAPerson(self._open_archive())
         while True:
             waiting.refresh()
@@ -119,7 +123,7 @@ class LogFollower:
                 return
 
     def _follow_counts(self) -> None:
-        """Count the calls of the window by outcome, and count again when new decisions come or old ones drop out."""
+        """Recount the window's calls whenever decisions arrive, and periodically to evict old calls."""
         archive = self._open_archive()
         since_ms = max(0, wall_clock_ms() - self.window_ms)
         topic = archive.facts.decisions_topic

@@ -1,4 +1,8 @@
-"""Groups calls by tool and cause, so that an outage is a few rows however many calls it hits."""
+"""Group calls by tool and cause, so that an outage takes a few dashboard rows however many calls it affects.
+
+A `Story` is a call's summary, and an escalated call is one that needs an operator. A cause may have several *wordings*:
+variants of its error message.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -9,7 +13,7 @@ from epochfence.stories import State, Story
 from epochfence.stories.causes import cause_key, narrow_cause_key, without_ids
 
 _MAX_WORDINGS = 8
-"""A cause with more wordings than this has a name or another unrecognized id in them, and stays one group."""
+"""More variants than this suggest that the messages embed names or ids, so the cause is not split."""
 
 
 class EscalatedGroup(NamedTuple):
@@ -23,7 +27,7 @@ class EscalatedGroup(NamedTuple):
 
 
 def group_escalated(oldest_first: Sequence[Story]) -> list[EscalatedGroup]:
-    """Each call is in one group, and the largest group comes first. A cause with a few wordings is split by them."""
+    """Partition `summaries`, which must be oldest first, into groups. Return the largest group first."""
     causes: dict[tuple[str, str], list[Story]] = defaultdict(list)
     for story in oldest_first:
         causes[story.tool, cause_key(story)].append(story)
@@ -40,7 +44,7 @@ def group_escalated(oldest_first: Sequence[Story]) -> list[EscalatedGroup]:
 
 
 def merge_other_problems(groups: Iterable[Group]) -> list[Group]:
-    """The groups of calls that are not escalated. Those whose reasons differ only by ids become one."""
+    """Return the groups that are not escalated, merging those whose reasons differ only in ids."""
     merged: dict[tuple[str, State, str], Group] = {}
     for group in groups:
         if group.state is State.NEEDS_A_PERSON:

@@ -1,4 +1,8 @@
-"""The console's pages, from the audit's templates. Each function gets the query of its request."""
+"""Render the console's HTML pages with the audit templates.
+
+The dashboard and the list of escalated calls (those that need an operator) come from the `LogFollower`'s memory. The
+other pages read the log through an `Archive`. A `Story` is a call's summary.
+"""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -29,7 +33,7 @@ Query = Mapping[str, str]
 _FIRST_PAGE_LINES = 10
 _MAX_WHOLE_STORIES = 20
 _MAX_FOUND = 1_000
-"""A page of a search needs the stories of all pages before it."""
+"""Capped because each results page has to load the summaries of all earlier pages."""
 _LIST_DEFAULTS: dict[str, Any] = {
     "is_search": False,
     "is_conversation": False,
@@ -45,14 +49,13 @@ class NotFoundError(EpochfenceError):
 
 
 class Pages:
-    """The pages of one log. `log_options` go into their commands."""
+    """Renders one log's pages. `log_options` holds the CLI options that select the log in suggested commands."""
 
     def __init__(self, live: LogFollower, log_options: str) -> None:
         self._live = live
         self._log_options = log_options
 
     def first(self, query: Query) -> str:
-        """The first page: outcomes over time, the calls that need an operator by cause, and the counts."""
         view = self._live.view()
         now_ms = wall_clock_ms()
         since_ms = now_ms - self._live.window_ms
@@ -72,7 +75,7 @@ class Pages:
         )
 
     def waiting(self, query: Query) -> str:
-        """The calls that need an operator, longest wait first. `tool` and `cause` choose a group."""
+        """List the escalated calls, longest wait first, optionally filtered by `tool` and `cause`."""
         view = self._live.view()
         tool, cause = query.get("tool"), query.get("cause")
         stories = [
@@ -91,7 +94,7 @@ class Pages:
         )
 
     def find(self, archive: Archive, query: Query) -> str:
-        """The result of the search box, as `epochfence audit find` prints it."""
+        """Run the same search as `epochfence audit find`."""
         text, outcome, since = (query.get(name, "").strip() for name in ("text", "outcome", "since"))
         tool = query.get("tool", "").strip() or None
         state = state_named(outcome) if outcome else None
@@ -112,7 +115,6 @@ class Pages:
         return self._page(heading, result.stories[::-1][page.rows], notes, page=page, query=query, **values)
 
     def conversation(self, archive: Archive, query: Query) -> str:
-        """The calls of one conversation. Raises NotFoundError."""
         name = query.get("id", "")
         stories = read_conversation(archive, name, ALL_TIME)
         if not stories:
@@ -120,7 +122,6 @@ class Pages:
         return self._list(f"Conversation {name}", stories, query, is_conversation=True)
 
     def call(self, archive: Archive, query: Query) -> str:
-        """The timeline of one call. Raises NotFoundError."""
         call_id = query.get("id", "")
         history = read_timeline(archive, call_id)
         if history is None:
@@ -128,11 +129,10 @@ class Pages:
         return timeline.page(history.shown(self._log_options), served=True)
 
     def message(self, text: str, query: Query, *, is_search: bool) -> str:
-        """A page that says why there is no result."""
         return self._page(text[:1].upper() + text[1:], [], [], asked=query, is_search=is_search)
 
     def _list(self, heading: str, stories: Sequence[Story], query: Query, **values: Any) -> str:
-        """A page with these stories and their count by state. A few are shown whole, and many as lines in pages."""
+        """Render calls with their counts by state: in full if there are few, else as paginated rows."""
         notes = [f"{counted(Counter(story.state for story in stories))}."]
         if len(stories) > _MAX_WHOLE_STORIES:
             page = Page.nearest(page_number(query), len(stories))
@@ -147,7 +147,7 @@ class Pages:
 
 
 def _whole_minute(time_ms: int) -> int:
-    """A time without its seconds, so that the page stays the same while nothing happens. Before 2001 it is 0."""
+    """Drop the seconds, so that an idle page does not change on refresh. Times before September 2001 become 0."""
     if time_ms >= 10**12:
         return time_ms - time_ms % 60_000
     return 0

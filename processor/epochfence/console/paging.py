@@ -1,4 +1,4 @@
-"""Cuts a long list of calls into pages."""
+"""Pagination for the console's lists of calls."""
 
 import re
 from collections.abc import Mapping
@@ -11,14 +11,14 @@ PAGE_SIZE = 50
 
 
 class Page(NamedTuple):
-    """One page of a list of `total` calls. The first page has the number 1."""
+    """A page of a list of `total` calls, numbered from 1."""
 
     number: int
     total: int
 
     @classmethod
     def nearest(cls, number: int, total: int) -> "Page":
-        """The page with this number, or else the last one. A list shrinks while its calls are resolved."""
+        """Clamp `number` to the last page, because the list shrinks as its calls are resolved."""
         return cls(min(number, cls(number, total).last_number), total)
 
     @property
@@ -28,12 +28,10 @@ class Page(NamedTuple):
 
     @property
     def rows(self) -> slice:
-        """The page's part of the list."""
         return slice((self.number - 1) * PAGE_SIZE, min(self.number * PAGE_SIZE, self.total))
 
 
 def page_number(query: Mapping[str, str]) -> int:
-    """The number of the page that a request asks for. Raises UsageError."""
     text = query.get("page", "1")
     if not re.fullmatch("[1-9][0-9]{0,5}", text):
         raise UsageError(f"{text!r:.40} is no page: give a number from 1 to 999999")

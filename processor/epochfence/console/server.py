@@ -1,4 +1,4 @@
-"""Serves the console's pages. It answers only GET and HEAD, and nothing here can write to the log."""
+"""The console's HTTP server. It only handles GET and HEAD, and never writes to the log."""
 
 import asyncio
 import socket
@@ -20,10 +20,10 @@ from epochfence.errors import EpochfenceError, UsageError
 
 _READERS = 2
 _MOST_READINGS = 16
-"""Requests that read the log, or wait for a reader. A further one is refused."""
+"""Limit on running plus queued log reads. Further requests get a 503."""
 _HEADERS = {
     "Cache-Control": "no-store",
-    "Content-Security-Policy": "frame-ancestors 'none'",  # a page states its other rules itself
+    "Content-Security-Policy": "frame-ancestors 'none'",  # each page sets the other directives itself
     "Cross-Origin-Opener-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
@@ -32,7 +32,7 @@ _ASKS_FOR_TOKEN = {"WWW-Authenticate": 'Basic realm="epochfence", charset="UTF-8
 
 
 class Console:
-    """The web application, in `app`. Each reading thread opens an archive of its own."""
+    """The web application. `app` is its ASGI entry point."""
 
     def __init__(self, pages: Pages, open_archive: Callable[[], Archive], access: AccessRules) -> None:
         self._pages = pages
@@ -62,7 +62,7 @@ class Console:
             return HTMLResponse(page, _status_of(error), _HEADERS)
 
     async def _page(self, path: str, query: Query) -> str:
-        """The HTML of a page. A page that reads the log is made in a reading thread."""
+        """Return a page's HTML. Pages that read the log block, so they are rendered in the thread pool."""
         if path in self._of_memory:
             return self._of_memory[path](query)
         if path not in self._of_log:
@@ -76,13 +76,13 @@ class Console:
             self._readings -= 1
 
     def _read(self, path: str, query: Query) -> str:
-        """Make a page from the log, with the archive of the current thread."""
+        """Render a page with this thread's own log reader (`Archive`), opening it on first use."""
         if not hasattr(self._of_thread, "archive"):
             self._of_thread.archive = self._open_archive()
         return self._of_log[path](self._of_thread.archive, query)
 
     def serve(self, listener: socket.socket, stopping: Callable[[], bool], when_ready: Callable[[], None]) -> None:
-        """Answer until Ctrl-C or SIGTERM. Requests are not logged, because a search may name a customer."""
+        """Serve until SIGINT or SIGTERM. The access log is off, because search queries may contain customer data."""
 
         class ReadyServer(uvicorn.Server):
             async def main_loop(self) -> None:

@@ -1,4 +1,7 @@
-"""Gives the roles their ACLs on a cluster: as commands, as users for Strimzi, or directly."""
+"""Grant each role the Kafka ACLs it needs: as `kafka-acls` commands, as Strimzi users, or through the admin API.
+
+A role is a kind of client, such as `operator` or `archiver`. `log.kafka.acls_by_role` defines the ACLs of each.
+"""
 
 import re
 import shlex
@@ -28,19 +31,18 @@ _KINDS = {
     GROUP: (ResourceType.GROUP, "--group", "group"),
     TRANSACTIONAL_ID: (ResourceType.TRANSACTIONAL_ID, "--transactional-id", "transactionalId"),
 }
-"""The name of each kind of resource in librdkafka, in kafka-acls, and in Strimzi."""
+"""Each resource type's name in (librdkafka, kafka-acls, Strimzi)."""
 _STRIMZI_PRINCIPAL = re.compile(r"User:(?P<certificate>CN=)?(?P<name>[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?)")
 
 
 class Grant(NamedTuple):
-    """A right of a principal for its role. `principal` has Kafka's form: `User:alice`."""
+    """One ACL that a principal, such as `User:alice`, needs for its role."""
 
     role: Role
     principal: str
     right: Right
 
     def to_json(self) -> dict[str, Any]:
-        """JSON data with Kafka's names."""
         return {
             "role": self.role,
             "principal": self.principal,
@@ -52,7 +54,7 @@ class Grant(NamedTuple):
 
 
 def roles_named(names: Sequence[str]) -> list[Role]:
-    """The roles with these names, or all roles. Raises UsageError."""
+    """Return the named roles, or all roles if `names` is empty. Raises UsageError for an unknown name."""
     unknown = [name for name in names if name not in ROLES]
     if unknown:
         raise UsageError(f"there is no role {', '.join(unknown)}. Roles: {', '.join(ROLES)}")
@@ -60,9 +62,9 @@ def roles_named(names: Sequence[str]) -> list[Role]:
 
 
 def principals_of(roles: Sequence[Role], named: Sequence[str]) -> dict[Role, list[str]]:
-    """The principals of each role: those in `named` as ROLE=PRINCIPAL, otherwise a user with the role's name.
+    """Parse `ROLE=PRINCIPAL` options. A role without one defaults to `User:<role>`.
 
-    With only one role the principal is enough. Raises UsageError.
+    `ROLE=` is optional if there is only one role. Raises UsageError for invalid input.
     """
     by_role: dict[Role, list[str]] = {role: [] for role in roles}
     for text in named:
@@ -82,7 +84,6 @@ def principals_of(roles: Sequence[Role], named: Sequence[str]) -> dict[Role, lis
 
 
 def grants_of(principals: Mapping[Role, Sequence[str]], prefix: str) -> list[Grant]:
-    """All ACLs that these principals need."""
     return [
         Grant(role, principal, right)
         for role, all_of_it in principals.items()
@@ -92,7 +93,7 @@ def grants_of(principals: Mapping[Role, Sequence[str]], prefix: str) -> list[Gra
 
 
 def _by_resource(grants: Iterable[Grant]) -> dict[Right, list[str]]:
-    """The resources (as ACLs without an operation), with the operations on each."""
+    """Map each resource, represented as an ACL with an empty operation, to the operations granted on it."""
     operations: dict[Right, list[str]] = {}
     for right in dict.fromkeys(grant.right for grant in grants):
         operations.setdefault(right._replace(operation=""), []).append(right.operation)
@@ -100,7 +101,7 @@ def _by_resource(grants: Iterable[Grant]) -> dict[Right, list[str]]:
 
 
 def as_commands(grants: Sequence[Grant], bootstrap_servers: str, command_config: str | None = None) -> Iterator[str]:
-    """The lines of a shell script with kafka-acls. Resources with the same operations share a command."""
+    """Yield the lines of a `kafka-acls` shell script. Resources with the same operations share a command."""
     program = ["kafka-acls", "--bootstrap-server", bootstrap_servers]
     if command_config:
         program += ["--command-config", command_config]
@@ -120,7 +121,7 @@ def as_commands(grants: Sequence[Grant], bootstrap_servers: str, command_config:
 
 
 def as_strimzi_users(grants: Sequence[Grant], cluster: str) -> str:
-    """KafkaUser resources for Strimzi's user operator, in its API `v1` (Strimzi 0.49 and newer)."""
+    """Return YAML KafkaUser resources in Strimzi's `v1` API (Strimzi 0.49 and newer)."""
     users = []
     for principal in dict.fromkeys(grant.principal for grant in grants):
         named = _STRIMZI_PRINCIPAL.fullmatch(principal)
@@ -160,22 +161,23 @@ def _camel(operation: str) -> str:
 
 
 def apply_grants(admin: AdminClient, grants: Sequence[Grant]) -> list[Grant]:
-    """Set the missing ACLs on the cluster and return them. It removes none.
+    """Create the missing ACLs and return them. Existing ACLs are never removed.
 
-    Raises AccessError if this client may not set ACLs, ClusterError if the cluster does not answer.
+    Raises AccessError if this client may not create ACLs, or ClusterError if the cluster does not respond.
     """
     there = _rights_on_cluster(admin)
     lacking = {_binding(grant): grant for grant in grants if _binding(grant) not in there}
     if lacking:
         for binding, made in admin.create_acls(list(lacking), request_timeout=ANSWER_TIMEOUT_S).items():
             wait(f"give {binding.principal} {lacking[binding].right}", made, "ALTER on the cluster")
-        # The library cannot send this request to a chosen broker, so other brokers may still be behind.
+        # librdkafka cannot target a specific broker with this request, so other brokers may still lag afterwards.
         wait_until_known(lambda: lacking.keys() <= _rights_on_cluster(admin))
     return list(lacking.values())
 
 
 def _rights_on_cluster(admin: AdminClient) -> set[AclBinding]:
-    any_name: Any = None  # the library uses None for this, but its types do not
+    # None is confluent_kafka's wildcard, but its type hints do not allow it.
+    any_name: Any = None
     anything = AclBindingFilter(
         ResourceType.ANY,
         any_name,

@@ -1,16 +1,17 @@
-"""Moves the old records of a cluster into an archive folder.
+"""`epochfence archive` for Kafka: move old records into an archive directory.
 
-Kafka deletes only the beginning of a partition. So each partition is *cut* at a checkpoint, and everything that its
-table needs lies after the cut. The processor forgets calls by its `retention_ms`, as without an archive.
+Kafka can only delete a prefix of a partition. Each partition is therefore *cut* at a checkpoint (the end of a processor
+transaction), early enough that the epoch table can be rebuilt from the remaining records. The table holds calls and
+ledgers (named, append-only lists) until they expire after `retention_ms`; archiving does not change that.
 
-1. Each partition gets a question. So a partition without other events also forgets its old calls.
-2. The table gives the cut. A call that opens later is after the cut anyway. Open work in any partition may need records
-   of this one, also those of forgotten calls, so no cut is later than the oldest such need.
-3. A second question states the cut, so that the table can be built again from there.
-4. The records before the cut are written into segments, verified, and compared with the log.
-5. The cluster deletes them, the decisions first: a decision without its event could not be verified.
+1. Send a no-op event to each partition, so that idle partitions also expire their old calls.
+2. Choose the cuts from the table. Calls that open meanwhile come after the cut anyway. An open call may depend on
+   records in any partition, even those of expired calls, so the oldest such dependency limits every cut.
+3. Record each cut in a second no-op event, so that recovery can rebuild the table from there.
+4. Write the records before the cut into archive segments, verify them, and compare them with the log.
+5. Delete them from Kafka. Decisions go first, because a decision cannot be verified without its event.
 
-A kill after any step leaves a sound log. A new run begins with steps 4 and 5 for the last segment.
+A crash at any step leaves a valid log. The next run repeats the comparison and deletion for the last segment.
 """
 
 import time
@@ -51,14 +52,14 @@ from epochfence.wire.schemas import TOPIC_OF_EVENT
 log = Log()
 
 _TABLE_WAIT_S = 30.0
-"""The time for a processor to decide some events and to write its table."""
+"""How long to wait for the processor to decide the archiver's events and write the epoch table."""
 _ASK_EVERY_S = 0.25
 _CLOCKS_DIFFER_MS = 600_000
 _NO_LIMIT = 1 << 62
 
 
 class _CutLimit(NamedTuple):
-    """The cut must not be after this offset of `tool-calls`, and must be before this seq and this stream time."""
+    """Upper bounds on a cut: a `tool-calls` offset (inclusive), a decision seq and a stream time (both exclusive)."""
 
     offset: int = _NO_LIMIT
     seq: int = _NO_LIMIT
@@ -69,20 +70,23 @@ class _CutLimit(NamedTuple):
 
 
 class _Cut(NamedTuple):
-    """A partition may begin at the offset `to` of `decisions`, after `checkpoint`. None: it stays as it is."""
+    """Where a partition will be truncated."""
 
     to: int
+    """The first offset of `decisions` that stays in the log."""
     checkpoint: Checkpoint | None
+    """The last archived checkpoint, or None if nothing can be archived."""
     decisions: int
     held_by: list[str]
+    """Table keys of the calls and ledgers that prevent a later cut."""
     carries: list[Carry]
 
 
 class ClusterArchiver:
-    """Archives the records of the topics that are older than `older_than_ms`.
+    """Archives the records that are older than `older_than_ms`. Only verified records are ever deleted.
 
-    Raises UsageError if the topics, the folder or the age is not fit, AccessError, ClusterError, and LogError if the
-    log or a segment is damaged. Nothing unverified is deleted then.
+    Raises UsageError for invalid topics, directory or age, LogError for a corrupt log or segment, and AccessError or
+    ClusterError if a Kafka request fails.
     """
 
     def __init__(self, settings: Settings, bootstrap: str, folder: Path, older_than_ms: int) -> None:
@@ -95,7 +99,7 @@ class ClusterArchiver:
         self._segments.refuse_other_folder(self._noted)
 
     def plan(self, now_ms: int) -> Archived:
-        """Work out how much `run` would archive. This writes nothing."""
+        """Estimate what `run` would archive, without writing anything."""
         needs = self._needs_of_open_work(now_ms - self._older_than_ms)
         before_ms = needs[0].since_ms if needs else now_ms - self._older_than_ms
         remembered = self._old_remembered_calls(before_ms, now_ms)
@@ -103,15 +107,17 @@ class ClusterArchiver:
         return Archived(before_ms, sum(cut.decisions for cut in cuts), held_by=_held_by(needs, cuts))
 
     def run(self, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False) -> Archived:
-        """Move the old records to the archive's folder, and return how many were moved."""
+        """Archive the old records. `without_bodies` also erases call arguments and results from the segments."""
         refuse_without("archiver", missing_rights(self._admin, "archiver", self._log.prefix, [TOPIC]))
         self._producer = open_client(Producer, sender_config(self._settings, self._bootstrap))
         with self._segments.locked():
-            self._segments.refuse_other_folder(self._noted)  # again, because another run may have ended meanwhile
+            # Check again under the lock: another run may have finished in the meantime.
+            self._segments.refuse_other_folder(self._noted)
             progress("reading the table")
             count = self._facts.partition_count
             broker_ms = self._decide([archive_marks.question(number, count, now_ms) for number in range(count)])
-            done = Archived(min(now_ms, broker_ms) - self._older_than_ms)  # one wrong clock archives nothing
+            # Use the earlier clock, so that one clock running ahead cannot archive recent records.
+            done = Archived(min(now_ms, broker_ms) - self._older_than_ms)
             if needs := self._needs_of_open_work(done.before_ms):
                 done.before_ms = needs[0].since_ms
             if (last := self._segments.last) is not None:
@@ -129,10 +135,10 @@ class ClusterArchiver:
                 self._segments.erase_bodies(done.before_ms, progress)
         return done
 
-    # ---- the cut ----------------------------------------------------------------------------------------------------
+    # ---- Choosing the cuts -------------------------------------------------------------------------------------------
 
     def _needs_of_open_work(self, wanted_ms: int) -> list[open_work.Need]:
-        """The open calls that need records from before `wanted_ms`, the oldest need first."""
+        """Return the open calls that depend on records from before `cutoff_ms`, oldest dependency first."""
         open_calls: dict[str, CallRecord] = {}
         retention_ms = 0
         for number, record in self._rows_of_all_tables():
@@ -143,6 +149,7 @@ class ClusterArchiver:
                     retention_ms = checkpoint.retention_ms
             elif record.value is not None and (call := self._call_in(number, record)).closed_at_ms is None:
                 open_calls[key] = call
+        # Second pass: load only the records that the open calls depend on.
         wanted = {key for call in open_calls.values() for key in open_work.keys_to_look_up(call)}
         table: dict[str, CallRecord] = {}
         for number, record in self._rows_of_all_tables() if wanted else ():
@@ -160,7 +167,7 @@ class ClusterArchiver:
                 yield number, record
 
     def _old_remembered_calls(self, before_ms: int, now_ms: int) -> set[str]:
-        """The calls of all partitions that opened before about `before_ms`, and are not forgotten at `now_ms`."""
+        """Return the ids of all calls that opened before roughly `cutoff_ms` and have not expired by `now_ms`."""
         remembered = set[str]()
         for number in self._log.partitions:
             end = offset_at(self._log.partition(number), self._facts.decisions_topic, before_ms + _CLOCKS_DIFFER_MS)
@@ -170,7 +177,7 @@ class ClusterArchiver:
         return remembered
 
     def _cuts(self, before_ms: int, now_ms: int) -> dict[int, _Cut]:
-        """Find the cuts, and carry the long-lived ledgers that hold them back."""
+        """Find each partition's cut. Where old ledgers block it, append a fresh entry to them and search again."""
         remembered = self._old_remembered_calls(before_ms, now_ms)
         cuts = {number: self._cut(number, before_ms, now_ms, remembered) for number in self._log.partitions}
         requests: list[Event] = [carry.request(now_ms) for cut in cuts.values() for carry in cut.carries]
@@ -185,7 +192,10 @@ class ClusterArchiver:
     def _cut(
         self, number: int, before_ms: int, now_ms: int, remembered: set[str], *, is_forecast: bool = False
     ) -> _Cut:
-        """Find the cut of a partition. A forecast assumes that a question and the carries are decided at `now_ms`."""
+        """Find the latest checkpoint before `cutoff_ms` at which the partition can be cut.
+
+        A dry run assumes that the no-op event and the ledger carryovers of a real run were decided at `now_ms`.
+        """
         history, topic = self._log.partition(number), self._facts.decisions_topic
         bounds = history.bounds(topic)
         begin, end = bounds.earliest, offset_at(history, topic, before_ms)
@@ -204,8 +214,9 @@ class ClusterArchiver:
         needs |= {key: _CutLimit(seq=seq) for key, seq in old.marks.items()}
         if is_forecast:
             needs |= {carry.record.call_id: _CutLimit() for carry in old.carries}
-        # A start needs the transaction of the table's checkpoint.
+        # Startup recovery needs the transaction of the table's checkpoint. A dry run adds 1 for the no-op event.
         start = _CutLimit(seq=last.seq + is_forecast)
+        # The field-wise minimum of all limits.
         tightest = _CutLimit(*map(min, zip(start, *needs.values(), strict=True)))
         to, allowed = begin, None
         for offset, checkpoint in newest if tightest.allows(wanted) else checkpoints_in(self._log, number, begin, end):
@@ -220,7 +231,7 @@ class ClusterArchiver:
         return self._decoder.glance(first.value).seq
 
     def _table(self, number: int, end: int) -> tuple[Checkpoint | None, list[CallRecord]]:
-        """The table's checkpoint, and the calls and ledgers that may have a decision before the offset `end`."""
+        """Return the table's checkpoint, and the calls and ledgers that may have a decision before offset `end`."""
         history, topic = self._log.partition(number), self._facts.table_topic
         later = checkpoints_in(self._log, number, end, history.bounds(self._facts.decisions_topic).high_watermark)
         limit = next((checkpoint.inputs[0].next_offset for _, checkpoint in later), _NO_LIMIT)
@@ -231,6 +242,7 @@ class ClusterArchiver:
                 last = self._checkpoint(number, record)
             elif record.value is not None:
                 call = self._call_in(number, record)
+                # A call's incarnation is the `tool-calls` offset at which it opened.
                 if (call.incarnation or 0) <= limit:
                     call.arguments = call.evidence = None
                     old[record.key] = call
@@ -252,10 +264,10 @@ class ClusterArchiver:
         where = f"{self._facts.table_topic}[{number}]@{record.offset}"
         return LogError(f"{where} cannot be read, so nothing is archived: `epochfence repair` builds the table again")
 
-    # ---- events -----------------------------------------------------------------------------------------------------
+    # ---- Sending events ----------------------------------------------------------------------------------------------
 
     def _decide(self, events: list[Event]) -> int:
-        """Send events, and wait until the table has them if a processor runs. Returns the brokers' time."""
+        """Send events and, if a processor is running, wait until the table reflects them. Return the broker time."""
         sent = self._send_events(events)
         until_s = time.monotonic() + _TABLE_WAIT_S
         waiting = {(one.topic(), one.partition() or 0): one.offset() or 0 for one in sent}
@@ -269,6 +281,7 @@ class ClusterArchiver:
         return min(one.timestamp()[1] for one in sent)
 
     def _is_in_table(self, topic: str | None, number: int, offset: int) -> bool:
+        """Return whether the table's latest checkpoint covers the input record at `offset`."""
         history, table = self._log.partition(number), self._facts.table_topic
         bounds = history.bounds(table)
         for start in further_back(bounds):
@@ -281,7 +294,7 @@ class ClusterArchiver:
         return self._send((TOPIC_OF_EVENT[type(one)], one.call_id.encode(), encode_event(one)) for one in events)
 
     def _send(self, records: Iterable[tuple[str, bytes, bytes]]) -> list[Message]:
-        """Write (topic without prefix, key, value), and return the acknowledgements."""
+        """Produce (unprefixed topic, key, value) records and return their delivery reports."""
         reports: list[tuple[KafkaError | None, Message]] = []
         for topic, key, value in records:
             number = 0 if topic == SCHEMAS else partition_of(key, self._facts.partition_count)
@@ -295,10 +308,10 @@ class ClusterArchiver:
                 raise as_person_reads(f"write to {message.topic()}", error, f"WRITE on the topic {message.topic()}")
         return [message for _, message in reports]
 
-    # ---- segments ---------------------------------------------------------------------------------------------------
+    # ---- Segments ----------------------------------------------------------------------------------------------------
 
     def _extents(self) -> Mapping[int, Extent]:
-        """The log begins after the last checkpoint of the last segment."""
+        """Return where each partition of the live log starts: after the last segment's final checkpoint."""
         if (path := self._segments.last) is None:
             return self._log.partitions
         segment, extents = DirectoryArchive(path), {}
@@ -309,6 +322,7 @@ class ClusterArchiver:
         return extents
 
     def _delete(self, path: Path, progress: Progress) -> None:
+        """Record the archive's location in the log, then delete the records that the segment at `path` holds."""
         if self._noted != self._segments.folder:
             self._send([(SCHEMAS, note_key(self._facts).encode(), bytes(self._segments.folder))])
             self._noted = self._segments.folder
@@ -323,8 +337,9 @@ class ClusterArchiver:
 
 
 def _need_of(record: CallRecord) -> _CutLimit:
-    """A call needs all of its records. One that never opened has no ToolCall, so its time says where it began."""
+    """Return the latest cut that keeps the log records that this call or ledger still needs."""
     if record.incarnation is None:
+        # A call that never opened has no ToolCall offset, so fall back to its time.
         return _CutLimit(time_ms=record.opened_at_ms)
     name = record.call_id.removeprefix(ledgers.key_in_table(""))
     if ledgers.is_ledger_key(record.call_id) and archive_marks.needs_only_newest_entry(name) and record.commit_seq:

@@ -1,13 +1,16 @@
-"""Moves the old records of a log in a file into an archive folder.
+"""`epochfence archive` for a SQLite log: move old records into an archive directory.
 
-1. The processor forgets the old calls. It does this through `retention_ms` of one transaction, so a replay does it too.
-2. The records before that time are written into segments, and verified.
+Only the processor may write to the file, so the archiver sends it a command for each change.
+
+1. The processor expires the old calls. It does so by overriding `retention_ms` for one transaction, so that a replay
+   expires them too.
+2. The records before the cutoff are written into archive segments and verified.
 3. Each segment is compared with the log, byte for byte.
-4. The processor deletes these records in small steps, except those that its table still needs.
-5. The processor gives the free pages back to the file system. To end bodies, it writes the whole file again, because
-   SQLite leaves deleted bytes in pages that are in use.
+4. The processor deletes these records in small batches, except those that its epoch table still needs.
+5. The processor releases the free pages. To erase bodies (call arguments and results) it also vacuums the file, because
+   SQLite leaves deleted bytes in pages that are still in use.
 
-A kill after any step leaves a sound log. A new run begins with steps 3 and 4 for the last segment.
+A crash at any step leaves a valid log. The next run repeats steps 3 and 4 for the last segment.
 """
 
 import time
@@ -34,20 +37,20 @@ from epochfence.settings import Settings
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 
 Order = Callable[[bytes, bytes], OrderResult]
-"""Has the processor carry out an order, with its word and its value."""
+"""Runs a command in the processor, given its name and its JSON arguments."""
 
 _DROP_DECISIONS = 1_000
-"""The processor decides nothing while it deletes this many decisions."""
+"""Decisions deleted per command. The processor cannot decide events while it deletes."""
 _ANSWER_S = 120.0
 _READERS_S = 60.0
-"""A reader keeps the write-ahead log from being emptied. It gets this time to end."""
+"""How long to wait for readers that prevent truncation of the write-ahead log."""
 
 
 class FileArchiver:
     """Archives the records of the log at `path` that are older than `older_than_ms`.
 
-    A step of the clock counts after ten minutes, or at once with `trust_clock`.
-    Raises UsageError if the log, the folder or the age is not fit, and the errors of LogFile.
+    A jump of the system clock is ignored for ten minutes, unless `trust_clock` is set. Raises UsageError for an invalid
+    log, directory or age, and propagates LogFile's errors.
     """
 
     def __init__(self, path: Path, prefix: str, folder: Path, older_than_ms: int, *, trust_clock: bool = False) -> None:
@@ -64,24 +67,23 @@ class FileArchiver:
         self._segments.refuse_other_folder(self._archive.archive_folder)
 
     def close(self) -> None:
-        """Close the file."""
         self._log.close()
 
     def parameters(self) -> Parameters | None:
-        """The parameters of the log's last processor, or None if it has decided nothing."""
+        """Return the parameters that the processor last ran with, or None if it has decided nothing yet."""
         rows = [row for n in self._numbers for row in self._log.in_table(n, '"key" = ?', CHECKPOINT_KEY)]
         last = max((self._decoder.checkpoint(row[1]) for row in rows), key=lambda one: one.stream_time_ms, default=None)
         return None if last is None else Parameters(last.retention_ms, last.max_body_bytes)
 
     def plan(self, now_ms: int) -> Archived:
-        """Work out how much `run` would archive. This writes nothing."""
+        """Estimate what `run` would archive, without writing anything."""
         last, age_ms = self.parameters(), self._older_than_ms
         if last is not None and last.retention_ms != UNTIL_ARCHIVED_MS:
             age_ms = max(age_ms, last.retention_ms)
         steady_ms = now_ms if self._trust_clock else steady_ms_of(self._log, now_ms)
         forget_ms = safe_to_forget_before_ms(self._log, self._decoder, steady_ms - age_ms)
         held_by = self._held_by(now_ms - age_ms)
-        # Behind a call that needs an operator, all records would be kept. They stay in their packs, which are smaller.
+        # Stop at the first blocker. The records after it would all be retained anyway, and are smaller while packed.
         done = Archived(forget_ms if held_by else steady_ms - age_ms, held_by=held_by)
         done.kept = [call_id for call_id in self._not_over(now_ms - age_ms) if call_id not in held_by]
         done.delayed = sum(self._log.count_closed_between(n, forget_ms, now_ms - age_ms) for n in self._numbers)
@@ -91,6 +93,10 @@ class FileArchiver:
         return done
 
     def _held_by(self, wanted_ms: int) -> list[str]:
+        """Return the ids of the calls that keep old records from expiring, oldest first.
+
+        These are closed calls with a late effect, and open calls that depend on records from before `cutoff_ms`.
+        """
         rows = [row for n in self._numbers for row in self._log.in_table(n, "is_late AND +closed_at_ms < ?", wanted_ms)]
         late = [(closed_at_ms or 0, key.decode()) for key, _, closed_at_ms in rows]
         return [call_id for _, call_id in sorted([*late, *needs_of_open_work(self._log, self._decoder, wanted_ms)])]
@@ -108,10 +114,11 @@ class FileArchiver:
     def run(
         self, order: Order, now_ms: int, progress: Progress = lambda words: None, *, without_bodies: bool = False
     ) -> Archived:
-        """Archive. Also raises LogError if the log or a segment is damaged. Nothing unverified is deleted then."""
+        """Archive the old records. Raises LogError for a corrupt log or segment; only verified records are deleted."""
         size, segments = self._log.size_bytes, self._segments
         with segments.locked():
-            segments.refuse_other_folder(self._archive.archive_folder)  # another run may have ended meanwhile
+            # Check again under the lock: another run may have finished in the meantime.
+            segments.refuse_other_folder(self._archive.archive_folder)
             progress("forgetting old calls")
             forget = archived.order_text(older_than_ms=self._older_than_ms, trust_clock=self._trust_clock)
             while order(archived.FORGET, forget).has_more:
@@ -147,6 +154,7 @@ class FileArchiver:
             step = order(archived.EMPTY_WAL, archived.order_text())
 
     def _sweep(self, order: Order) -> None:
+        """Delete the records that earlier runs retained for the table and that it no longer needs."""
         for number in self._numbers:
             for topic in PACKED_TOPICS:
                 step = OrderResult(self._log.begin(topic, number) > 0)
@@ -154,11 +162,11 @@ class FileArchiver:
                     step = order(archived.SWEEP, archived.order_text(number=number, topic=topic, start=step.result))
 
     def _limit(self, number: int, before_ms: int) -> int:
-        """A start needs the last transaction."""
+        """Return the `decisions` offset to archive up to. The last transaction stays, because startup needs it."""
         return min(self._log.since("decisions", number, before_ms), self._log.end("decisions", number) - 1)
 
     def _delete(self, path: Path, order: Order, progress: Progress) -> int:
-        """Delete the records of a segment from the log. Returns the number of decisions."""
+        """Delete a segment's records from the log, and return the number of decisions deleted."""
         segment, deleted, folder = DirectoryArchive(path), 0, str(self._segments.folder)
         for number in self._numbers:
             progress(f"segment {path.name}, partition {number}: deleting from the log")
@@ -171,6 +179,7 @@ class FileArchiver:
         return deleted
 
     def _steps(self, number: int, begin: int, end: int) -> Iterator[tuple[int, str]]:
+        """Split a range of decisions at checkpoints, and yield each batch's (end offset, hash chain head)."""
         for to, checkpoint in checkpoints_in(self._archive, number, begin, end):
             if to == end or to - begin >= _DROP_DECISIONS:
                 begin = to
@@ -178,9 +187,10 @@ class FileArchiver:
 
 
 def orders_to_processor(path: Path, settings: Settings, last: Parameters | None) -> Order:
-    """Sends orders to the processor of a log. If none runs, it starts one that goes on with the `last` parameters.
+    """Return a function that sends commands to the log's processor, starting one if necessary.
 
-    So a command without the settings of the log's programs does not change how long calls are remembered.
+    A new processor inherits `last_parameters` unless `settings` sets them explicitly. Otherwise, running `archive`
+    without the application's settings would change the log's retention.
     """
     options = ProcessorOptions.of(settings)
     if last is not None:
@@ -188,7 +198,7 @@ def orders_to_processor(path: Path, settings: Settings, last: Parameters | None)
         options = options._replace(parameters=options.parameters._replace(**unset))
 
     def order(word: bytes, value: bytes) -> OrderResult:
-        # Each order has its own connection, because the processor sends all decisions to a connected client.
+        # Connect once per command, because the processor streams all decisions to every connected client.
         with closing(connect_to_processor(path, options)) as connection:
             arrived = messages.Messages()
             try:
@@ -197,6 +207,7 @@ def orders_to_processor(path: Path, settings: Settings, last: Parameters | None)
                 while piece := connection.recv(1 << 18):
                     for message in arrived.of(piece):
                         if isinstance(message, messages.Taken):
+                            # The acknowledgement reuses `partition` for `has_more`, and `offset` for the result.
                             return OrderResult(bool(message.partition), message.offset)
                         if isinstance(message, messages.Refused):
                             raise message.error

@@ -1,7 +1,11 @@
-"""Writes the segments of an archive folder (audit/export_reading.py), for a file and for a cluster.
+"""Write the segments of an archive directory, for both Kafka and SQLite logs.
 
-A segment is written under a temporary name, verified, and then renamed. A segment without bodies is a new segment with
-the same number, which readers prefer. The old one is deleted afterwards. So a kill at any moment leaves a whole chain.
+A segment is a numbered export of the log's oldest records, which `audit.export_reading` can read. The `Archive` type is
+any readable log: the live one or a segment.
+
+A segment is written under a temporary name, verified, and then renamed. Erasing its bodies (call arguments and results)
+writes a replacement with the same number, which readers prefer, before deleting the original. A crash therefore never
+leaves a gap in the archive.
 """
 
 import os
@@ -35,41 +39,39 @@ from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 
 Progress = Callable[[str], None]
-"""Gets the present step in words."""
 
 SEGMENT_DECISIONS = 25_000
-"""About the most decisions of one partition in a segment. Its verification holds their calls in memory."""
+"""Soft limit on a segment's decisions per partition, because verification holds their calls in memory."""
 _UNFINISHED = ".unfinished"
 
 
 @dataclass(slots=True)
 class Archived:
-    """The result of an archive, or its plan."""
+    """What an archive run did, or would do."""
 
     before_ms: int
     """The records before this time are archived."""
     decisions: int = 0
     segments: list[Path] = field(default_factory=list)
     held_by: list[str] = field(default_factory=list)
-    """Calls and ledgers because of which old records stay in the log, oldest first."""
+    """The calls and ledgers that keep old records in the log, oldest first."""
     kept: list[str] = field(default_factory=list)
-    """Old calls that stay in a file because they are not over, and hold no others back."""
+    """SQLite only: old calls that stay because they are still open, but block no other records."""
     delayed: int = 0
-    """The number of old, closed calls that a file still remembers."""
+    """SQLite only: the number of old, closed calls that have not expired yet."""
     clock_step_ms: int = 0
-    """How far the clock has jumped ahead of the time that a file's processor believes."""
+    """SQLite only: how far the system clock has jumped ahead of the processor's time."""
     size_bytes: tuple[int, int] | None = None
-    """The size of a file before and after."""
+    """SQLite only: the file size before and after."""
 
 
 def require_age(older_than_ms: int) -> None:
-    """Raise UsageError if no archive may have this age."""
     if older_than_ms < ARCHIVED_AFTER_MS:
         raise UsageError("--older-than is at least 1d, because clients rely on a memory of one day")
 
 
 def checkpoints_in(archive: Archive, number: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
-    """The checkpoints that count in a range of decisions, each with the offset after its decision."""
+    """Yield (next offset, checkpoint) for each valid checkpoint in a range of `decisions`."""
     decoder = OutputDecoder(archive.lookup)
     for record in read_sealed(archive, number, Bounds(start, end)):
         try:
@@ -82,7 +84,7 @@ def checkpoints_in(archive: Archive, number: int, start: int, end: int) -> Itera
 
 
 class SegmentWriter:
-    """The archive of `log` in a folder. Raises UsageError if the folder is not fit, and LogError for damage."""
+    """Writes segments of `log`. Raises UsageError for an unusable directory, and LogError for corrupt data."""
 
     def __init__(self, log: Archive, folder: Path) -> None:
         self._log, self.folder = log, folder.absolute()
@@ -90,15 +92,16 @@ class SegmentWriter:
 
     @property
     def last(self) -> Path | None:
-        """The newest segment."""
         return next(reversed(segments_in(self.folder)), None)
 
     def begin(self, number: int) -> int:
-        """The first offset of the log's decisions."""
         return self._log.partition(number).bounds(self._topic).earliest
 
     def refuse_other_folder(self, noted: Path | None) -> None:
-        """Refuse a folder that is not the log's archive. `noted` is the folder that the log names."""
+        """Raise UsageError unless the directory holds this log's archive or can start one.
+
+        `recorded_directory` is the archive location that an earlier run stored in the log.
+        """
         folder, path = self.folder, self.last
         if folder.exists() and not folder.is_dir():
             raise UsageError(f"{folder} is no folder")
@@ -123,7 +126,7 @@ class SegmentWriter:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Create the folder, only for its owner, and let no other run write to it. Methods that write need this."""
+        """Create the directory and lock it against other runs. Required by all methods that write."""
         try:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             sync_to_disk(self.folder.parent)
@@ -134,7 +137,8 @@ class SegmentWriter:
                 self._tidy()
                 try:
                     yield
-                finally:  # half a segment must not keep a disk full
+                finally:
+                    # If the disk filled up, a partial segment would keep it full.
                     shutil.rmtree(self.folder / _UNFINISHED, ignore_errors=True)
             finally:
                 os.close(descriptor)
@@ -142,14 +146,16 @@ class SegmentWriter:
             raise UsageError(f"cannot write {error.filename or self.folder}: {error.strerror}") from None
 
     def _tidy(self) -> None:
-        """Delete copies whose records are in the log or in a newer segment."""
+        """Delete the partial and superseded segments. Their records are in the log or in a replacement."""
         for path in (self.folder / _UNFINISHED, *outdated_segments_in(self.folder)):
             if path.exists():
                 shutil.rmtree(path)
 
     def write_next(self, limits: Mapping[int, int], extents: Mapping[int, Extent], progress: Progress) -> Path | None:
-        """Write a segment from the beginning of the log, which `extents` describe. It ends at the offsets `limits` of
-        the decisions, or earlier. Returns None if no transaction is before them."""
+        """Write the log's oldest records as the next segment. Return None if no complete transaction is left.
+
+        For each partition, `extents` says where the log starts, and `max_offsets` bounds the archived `decisions`.
+        """
         ends, has_any = {}, False
         for number, limit in limits.items():
             ends[number] = begin = self.begin(number)
@@ -180,9 +186,9 @@ class SegmentWriter:
         return path
 
     def compare(self, path: Path, segment: Archive, number: int) -> dict[str, int]:
-        """The offset of each topic at which a partition of the segment ends, `decisions` first.
+        """Return the segment's end offset for each topic of a partition, `decisions` first.
 
-        Raises LogError unless the segment has every record that the log has before these offsets.
+        Raises LogError unless the segment matches every record that the log has before these offsets.
         """
         own, exported = self._log.partition(number), segment.partition(number)
         topics = self._topic, *self._log.facts.input_topics
@@ -195,7 +201,10 @@ class SegmentWriter:
         return ends
 
     def erase_bodies(self, before_ms: int, progress: Progress) -> None:
-        """Write the segments again without the bodies before a time. The log must have lost their records."""
+        """Rewrite the segments without the bodies older than `cutoff_ms`.
+
+        Call this only after their records are deleted from the log, which they will no longer match.
+        """
         for path in segments_in(self.folder):
             if path.name.endswith(WITHOUT_BODIES):
                 continue
@@ -204,13 +213,14 @@ class SegmentWriter:
             if not erased.erases_any:
                 return
             name = segment_name(segment_number(path), before_ms, is_all_erased=erased.erases_all)
+            # Names sort by how much is erased, so this skips segments already erased at least as far.
             if name > path.name:
                 self._write(erased, name, progress)
                 self._tidy()
 
 
 class _Until:
-    """A log whose decisions end at given offsets. See audit.archive.Archive."""
+    """An `Archive` view that hides each partition's decisions from its offset in `ends` onwards."""
 
     def __init__(self, whole: Archive, extents: Mapping[int, Extent], ends: Mapping[int, int]) -> None:
         self._whole, self._ends = whole, ends

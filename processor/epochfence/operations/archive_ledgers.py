@@ -1,15 +1,11 @@
-"""Keeps long-lived ledgers from holding back the archive of a cluster.
+"""Keep long-lived ledgers from blocking the archiving of a Kafka log.
 
-No request can make the processor forget a ledger early. So the archive *carries* such a ledger over its cut: it appends
-an entry before which no reader looks.
+A ledger is a named, append-only list stored in the log, and cannot be expired early. To delete its old records, the
+archiver *carries it over* the cut (the truncation point) by appending an entry that readers never look behind:
 
-| ledger | is carried if | the new entry |
-|---|---|---|
-| of a key | its newest entry is old | a copy of that entry |
-| of a conversation | it is idle for the age and for `retention_ms`, and its calls are forgotten | the archive mark |
-
-The expected count keeps the entry from hiding a newer one. Its keep_ms is the ledger's remaining time, because a table
-that is built again from the cut knows no earlier request.
+- The ledger of a deduplication key gets a copy of its newest entry, if that entry is old.
+- A conversation's ledger gets an archive mark, once its calls have expired and it has been idle for both the archive
+  age and `retention_ms`.
 """
 
 import json
@@ -28,20 +24,22 @@ _CARRIED = tuple(map(ledgers.key_in_table, (archive_marks.KEY_LEDGERS, archive_m
 
 
 class Carry(NamedTuple):
-    """The entry that carries the ledger with this record."""
+    """An entry to append to the ledger `name`, whose epoch table record is `record`."""
 
     record: CallRecord
     name: str
     body: bytes
 
     def request(self, now_ms: int) -> ToolCall:
-        """The request that appends the entry. `now_ms` must not be ahead of the brokers' time."""
+        """Build the append request. `now_ms` must not be ahead of the brokers' time."""
         return ledgers.request(
             event_id=f"archive:{now_ms}",
             name=self.name,
             action=ledgers.APPEND,
             body=self.body,
+            # Compare-and-set, so that this entry cannot hide one that was appended concurrently.
             expect=ledgers.ledger_of(self.record).entries,
+            # Restate the remaining lifetime: a table rebuilt from the cut sees no earlier request.
             keep_ms=min(max(0, (self.record.closed_at_ms or 0) - now_ms), ledgers.MAX_KEEP_MS),
             source="archive",
             now_ms=now_ms,
@@ -49,7 +47,7 @@ class Carry(NamedTuple):
 
 
 class OldLedgers:
-    """The open ledgers of keys and conversations among `records`, which hold back the cut of a partition."""
+    """Plans carryovers for the open key and conversation ledgers among the `records` that block a cut."""
 
     def __init__(self, records: Iterable[CallRecord]) -> None:
         self._records = {
@@ -59,14 +57,14 @@ class OldLedgers:
         }
         self.carries: list[Carry] = []
         self.marks: dict[str, int] = {}
-        """By key in the table: the seq of a conversation's newest archive mark."""
+        """The seq of each conversation's newest archive mark, by epoch table key."""
 
     def read(
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder, idle_since_ms: int, remembered: Container[str]
     ) -> None:
-        """Find the carries and marks in the sealed decisions of the partition.
+        """Fill `carryovers` and `mark_seqs` from the partition's committed decisions.
 
-        `remembered`: the ids of the old calls that the table of any partition still has.
+        `retained_ids` holds the old calls, from all partitions, that have not expired yet.
         """
         with_a_call = set()
         for record, answer, at_ms in self._entries(decisions, decoder):
@@ -75,6 +73,7 @@ class OldLedgers:
                 self.marks[record.call_id] = answer.ledger.newest_seq
             if _call_id_in(answer.body) in remembered:
                 with_a_call.add(record.call_id)
+            # Only the ledger's newest entry can trigger a carryover.
             if answer.ledger.newest_seq != record.commit_seq:
                 continue
             if (ledgers.PREFIX + answer.name).startswith(archive_marks.KEY_LEDGERS):
@@ -85,7 +84,7 @@ class OldLedgers:
     def _entries(
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder
     ) -> Iterator[tuple[CallRecord, LedgerAnswer, int]]:
-        """(record, answer, time) for each entry of these ledgers. It reads no further than the newest of them."""
+        """Yield (ledger record, append response, timestamp) for each entry. Stop once every ledger is fully read."""
         unread = {key.removeprefix(ledgers.key_in_table("")).encode(): one for key, one in self._records.items()}
         for stored in decisions if unread else ():
             record = unread.get(stored.key or b"")
@@ -102,7 +101,7 @@ class OldLedgers:
 
 
 def _call_id_in(entry: bytes) -> str:
-    """The call that an entry of a conversation requests. Empty for any other entry."""
+    """Return the call id in a conversation entry, or "" if it has none."""
     try:
         return str(json.loads(entry)["call"])
     except (ValueError, KeyError, TypeError):

@@ -1,4 +1,4 @@
-"""Finds calls by the names that an operator has for them: a call id, or the UUID that a backend knows."""
+"""Find calls by the names an operator types: a call id, or the UUID under which the tool's backend knows the call."""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -15,7 +15,7 @@ _NAMED_CALLS = 5
 
 
 class CallNames:
-    """Call ids and UUIDs as an operator has written them. The name of a call also fits the call that undoes it."""
+    """Matches calls against a list of call ids and UUIDs. A call's name also matches the call that undoes it."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._by_id: dict[str, set[str]] = defaultdict(set)
@@ -27,19 +27,22 @@ class CallNames:
                 self._by_uuid[uuid].add(name)
 
     def matching(self, record: CallRecord, uuid: str | None = None) -> set[str]:
-        """The names of this call. `uuid` is that of its story, because an undo may have a key of its own."""
+        """Return the names that refer to this call.
+
+        Pass `uuid` from the call's summary if available: an undo's own idempotency key may yield a different UUID.
+        """
         names = self._by_id.get(record.call_id, set())
         if not self._by_uuid:
             return names
         return names | self._by_uuid.get(uuid or uuid_of(record.effective_key), set())
 
     async def fetch_calls(self, connection: Connection) -> list[CallRecord]:
-        """The named calls in any state. This reads the whole epoch table."""
+        """Return the matching calls, in any state. Scans the entire epoch table."""
         return await reader_of(connection).calls(lambda record: bool(self.matching(record)))
 
 
 async def find_unknown_names(connection: Connection, names: Iterable[str]) -> list[str]:
-    """The names of calls that were never opened or are forgotten, sorted."""
+    """Return the sorted names that match no call, because it never opened or has expired."""
     unknown = set(names)
     if unknown:
         wanted = CallNames(unknown)
@@ -49,7 +52,10 @@ async def find_unknown_names(connection: Connection, names: Iterable[str]) -> li
 
 
 async def find_call_id(connection: Connection, uuid: str) -> str | None:
-    """The id of the call to resolve for this UUID, or None. Raises UsageError if several unresolved calls share it."""
+    """Return the id of the unresolved call with this UUID, else that of the newest one, else None.
+
+    A call is unresolved while its effect may still exist (`may_stand`). Raises UsageError if several of those match.
+    """
     if as_call_uuid(uuid) is None:
         return None
     calls = await CallNames([uuid]).fetch_calls(connection)

@@ -1,7 +1,10 @@
-"""Selects the calls of a bulk `resolve`: those that the console and `audit find` show as escalated.
+"""Select the calls for a bulk `epochfence resolve`.
 
-A dry run ends with a *review token*. It holds the `seq` that the dry run had reached in each partition, so a later
-command can tell which calls the operator has seen, without any stored state:
+Only escalated calls qualify: those that the console and `audit find` show as waiting for an operator. A `Story` is a
+call's summary, and `seq` numbers the decisions of a partition.
+
+A dry run prints a *review token* with the `seq` it reached in each partition. From the token alone, a later run can
+tell which calls the operator has reviewed:
 
     12-3f.0.a1-5d41c0    12 calls; seq 0x3f, 0 and 0xa1; a checksum of these, the log and the filter
 """
@@ -26,8 +29,6 @@ _TOKEN = re.compile(r"([0-9]{1,12})-([0-9a-f]{1,16}(?:\.[0-9a-f]{1,16})*)-[0-9a-
 
 
 class CallFilter(NamedTuple):
-    """The options that select calls."""
-
     tool: str | None
     within: TimeRange
     cause: str | None
@@ -36,7 +37,7 @@ class CallFilter(NamedTuple):
 
 
 class EscalatedCall(NamedTuple):
-    """A call that needs an operator. For a success that is rolled back, `record` is that of its undo."""
+    """A call that needs an operator. If a successful call is being rolled back, `record` is its undo call."""
 
     partition: int
     record: CallRecord
@@ -44,21 +45,21 @@ class EscalatedCall(NamedTuple):
 
     @property
     def seq(self) -> int:
-        """The `seq` of its newest decision. The table may be behind the story."""
+        """The seq of the call's newest decision. The table record may lag behind the summary."""
         if self.story.undo_call_id is not None:
             return self.record.seq
         return max(self.record.seq, self.story.seq)
 
 
 class Selection(NamedTuple):
-    """The selected calls, and the numbers of those that are left out."""
+    """The selected calls, with counts of the excluded ones."""
 
     calls: list[EscalatedCall]
     token: str
     being_undone: int
-    """Calls of the tool, time and ids whose effect may stand, and that are not escalated."""
+    """Unresolved calls that match the filter's tool, time and ids, but are not escalated."""
     unmatched_ids: Sequence[str] = ()
-    """The filter's ids that name neither a selected call nor one of `being_undone`."""
+    """Ids in the filter that match neither a selected call nor one that is being undone."""
     unreviewed: int = 0
     """Calls that were escalated or have changed after the review."""
     missing: int = 0
@@ -73,9 +74,10 @@ class _Review(NamedTuple):
 def select_calls(
     archive: Archive, standing: Sequence[CallRecord], wanted: CallFilter, token: str | None = None
 ) -> Selection:
-    """The escalated calls among `standing`, which `Operator.standing` has just returned for the filter's tool and time.
+    """Select the escalated calls among `unresolved` that match the filter.
 
-    With a `token`, only those that its dry run has listed. Raises UsageError for the token of another selection.
+    `unresolved` is a fresh result of `Operator.standing` for the filter's tool and time range. With a `token`, only the
+    calls listed by that dry run are selected. Raises UsageError if the token is for another log or filter.
     """
     review = None if token is None else _parse_token(token, archive, wanted)
     escalated = _find_escalated(archive, standing)
@@ -103,7 +105,10 @@ def select_calls(
 
 
 def _find_escalated(archive: Archive, standing: Sequence[CallRecord]) -> list[EscalatedCall]:
-    """A record cannot show whether the last try of an undo still runs or has failed, so the decisions are read too."""
+    """Pick out the escalated calls.
+
+    This reads the decisions, because a table record cannot tell a running final undo attempt from a failed one.
+    """
     if not standing:
         return []
     waiting = CallsNeedingAPerson(archive)
@@ -119,7 +124,11 @@ def _find_escalated(archive: Archive, standing: Sequence[CallRecord]) -> list[Es
 def _keep_reviewed(
     archive: Archive, calls: list[EscalatedCall], seqs: Mapping[int, int], cause: str | None
 ) -> list[EscalatedCall]:
-    """A fence retries an escalated undo, so newer decisions need not be a change. Those calls are read as they were."""
+    """Keep the calls that are unchanged since the review, which saw each partition up to `seqs`.
+
+    Escalated undos are retried automatically, so a newer decision is not necessarily a change. Calls that have one are
+    replayed up to the review and compared.
+    """
     newer = {call.record.call_id: call for call in calls if call.seq > seqs[call.partition]}
     since_ms = max(0, min((call.record.opened_at_ms for call in newer.values()), default=0) - CLOCKS_DIFFER_MS)
     then = {story.undo_call_id or story.call_id: story for story in read_stories(archive, newer, since_ms, seqs)}
@@ -128,7 +137,7 @@ def _keep_reviewed(
 
 
 def _is_same(then: Story | None, now: Story, cause: str | None) -> bool:
-    """Whether the call was listed as it is now, apart from further failures of its undo."""
+    """Return whether the dry run listed the call in its current state, ignoring further failed undo attempts."""
     if then is None or (cause is not None and not has_cause(then, cause)):
         return False
     return _list_facts(then) == _list_facts(now)

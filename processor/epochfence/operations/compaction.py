@@ -1,6 +1,6 @@
-"""Migrates a log in a file to the present format, and makes it as small as it can be.
+"""`epochfence compact`: upgrade a SQLite log to the current format and minimize its size.
 
-Each step is a transaction that leaves a sound log. So it can be killed at any moment, and be run again.
+Each step is a transaction that leaves a valid log, so the command can be killed at any time and run again.
 """
 
 from collections.abc import Callable, Iterator
@@ -23,7 +23,7 @@ _ROWS_AT_ONCE = 200
 
 
 class Sizes(NamedTuple):
-    """The size of a file in bytes."""
+    """The file size in bytes, before and after compaction."""
 
     before: int
     after: int
@@ -31,7 +31,7 @@ class Sizes(NamedTuple):
 
 @contextmanager
 def alone_with(path: Path) -> Iterator[None]:
-    """Hold the processor's lock. Raises UsageError if a processor has it, or the place is not fit for a log."""
+    """Hold the processor's lock on the log. Raises UsageError if it is taken, or if `path` cannot hold a log."""
     refuse_unfit(path)
     with errors_named(path):
         lock = ProcessorLock.take(path)
@@ -46,11 +46,12 @@ def alone_with(path: Path) -> Iterator[None]:
 
 
 def compact(path: Path, prefix: str | None = None, progress: Callable[[str], None] = lambda words: None) -> Sizes:
-    """Pack the records of the log at `path`, and write the file again without free space.
+    """Pack the log's records into compressed batches, then vacuum the file.
 
-    Raises UsageError if there is no log or it is in use, and the errors of LogFile.
+    Raises UsageError if the log is missing or in use, and propagates LogFile's errors.
     """
-    LogFile(path, prefix=prefix).close()  # a writer would create a missing file
+    # Open read-only first: opening for writing would create a missing file.
+    LogFile(path, prefix=prefix).close()
     decoder = OutputDecoder(FileSchemaLookup(path))
     with alone_with(path), LogFile(path, writable=True, prefix=prefix) as log:
         before = log.size_bytes

@@ -1,4 +1,7 @@
-"""Examines the processors' group: its members, their partitions, and the lag."""
+"""Inspect the processors' consumer group, for `doctor` and other commands: members, assignment and lag.
+
+The group consumes four input topics. One processor must own the same partition number in all four.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
@@ -20,7 +23,10 @@ _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 class Offsets(NamedTuple):
-    """The offsets of one partition of an input. The group's own offset is None before its first commit."""
+    """The offsets of one input partition.
+
+    `committed` is None before the group's first commit. `stable` is the last stable offset.
+    """
 
     earliest: int
     committed: int | None
@@ -29,17 +35,15 @@ class Offsets(NamedTuple):
 
     @property
     def lag(self) -> int:
-        """The number of offsets without a decision."""
         return max(0, self.stable - (self.earliest if self.committed is None else self.committed))
 
     @property
     def held_back(self) -> int:
-        """The number of offsets behind an open transaction."""
+        """The number of offsets that an open transaction hides from read_committed consumers."""
         return self.high_watermark - self.stable
 
 
 def describe_group(admin: AdminClient, group: str) -> ConsumerGroupDescription:
-    """The group, as its coordinator describes it. Raises ClusterError."""
     return _described(group, _ask_about(admin, group))
 
 
@@ -50,7 +54,7 @@ def has_members(admin: AdminClient, group: str) -> bool:
 
 
 def _ask_about(admin: AdminClient, group: str) -> "Future[ConsumerGroupDescription]":
-    """librdkafka does not repeat this request if it meets a connection that is just being closed as idle."""
+    """Retry transport errors, which librdkafka reports if it picks a connection that is being closed as idle."""
     for _ in range(_TRIES):
         asked = request_description(admin, group)
         if not failed_with(asked, KafkaError._TRANSPORT):
@@ -63,7 +67,7 @@ def _described(group: str, asked: "Future[ConsumerGroupDescription]") -> Consume
 
 
 def offsets_of(admin: AdminClient, config: dict[str, Any], places: list[TopicPartition]) -> dict[InputPlace, Offsets]:
-    """The offsets of each input. `config` is a `group_offsets_config`. Raises ClusterError."""
+    """Fetch each partition's offsets. `config` comes from `group_offsets_config`. Raises ClusterError."""
     committed = {(place.topic, place.partition): place.offset for place in committed_offsets(config, places)}
     earliest = _ends(admin, places, _EARLIEST, IsolationLevel.READ_UNCOMMITTED)
     stable = _ends(admin, places, _LATEST, IsolationLevel.READ_COMMITTED)
@@ -88,14 +92,14 @@ def _ends(
 
 
 def slot_of(member: MemberDescription) -> str:
-    """The slot of a member, or its other name."""
+    """Return the member's slot (its static group instance id), falling back to its client or member id."""
     return str(member.group_instance_id or member.client_id or member.member_id)
 
 
 def examine_members(
     group: str, description: ConsumerGroupDescription, places: list[TopicPartition]
 ) -> Iterator[Diagnosis]:
-    """Find unknown members of the group, and partitions without a member or with several."""
+    """Report members that are not processors, and partitions with no owner or several."""
     members = description.members
     if not members:
         sentence = "no processor is running, so events are not decided: start one with `epochfence run`"
@@ -137,7 +141,7 @@ def examine_members(
 
 
 def examine_deleted(inputs: Mapping[InputPlace, Offsets]) -> Iterator[Diagnosis]:
-    """Find inputs that were deleted before their decision."""
+    """Report input records that were deleted before they were processed."""
     for (topic, number), offsets in sorted(inputs.items()):
         if offsets.committed is not None and offsets.earliest > offsets.committed:
             sentence = (
@@ -148,7 +152,10 @@ def examine_deleted(inputs: Mapping[InputPlace, Offsets]) -> Iterator[Diagnosis]
 
 
 def timeouts_behind(place: InputPlace, inputs: Mapping[InputPlace, Offsets]) -> InputPlace | None:
-    """The partition of `timeouts` that has undecided offsets while an open transaction hides answers in `place`."""
+    """Return the `timeouts` partition that is blocked by an open transaction on `tp`, if any.
+
+    The processor holds timeouts back while a transaction hides results or compensations, which may precede them.
+    """
     topic, number = place
     for name in ("results", "compensations"):
         timeouts = (topic.removesuffix(name) + "timeouts", number)
@@ -163,10 +170,11 @@ def examine_lag(
     apart_s: float,
     has_record: Callable[[str, int, int, int], bool],
 ) -> Iterator[Diagnosis]:
-    """Find partitions that do not move although records wait.
+    """Report partitions that have a backlog but made no progress between two samples.
 
-    `has_record(topic, partition, start, end)` says whether a committed record is there. Control records and aborted
-    records also take offsets, but get no decision. Timeouts behind an open transaction have a finding of their own.
+    Lag alone is no proof, because transaction markers and aborted records also occupy offsets. So `has_record(topic,
+    partition, start, end)` must confirm a committed record. Timeouts blocked by an open transaction are reported
+    separately.
     """
     held = {timeouts_behind(place, after) for place in after}
     for number in sorted({number for _, number in after}):

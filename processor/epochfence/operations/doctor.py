@@ -1,7 +1,7 @@
-"""Examines a cluster (topics, the processors' group, transactions, lag), or a log in a file. It only reads.
+"""`epochfence doctor`: read-only health checks for a Kafka cluster or a SQLite log.
 
-It looks at a cluster twice, APART_S apart, because partitions that stand still and transactions that hang only show
-over time.
+`run_checks` collects the findings of the `check_*` functions, here and in the sibling modules, into one report. A
+cluster is sampled twice, because stalled partitions and hanging transactions only show over time.
 """
 
 import json
@@ -61,25 +61,26 @@ from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 
 APART_S = 3.0
-"""This is longer than a commit takes. A longer commit_interval_ms is added."""
+"""Longer than a commit takes. `commit_interval_ms` is added to it."""
 _HTTP_TIMEOUT_S = 5.0
 _SEARCHED_BYTES = 100 << 20
-"""A search for damage reads each page. Up to this size it takes less than a second."""
+"""An integrity check reads every page, which takes under a second up to this size."""
 _LITTLE_ROOM_BYTES = 256 << 20
 
 
 def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> Examination:
-    """Examine a cluster, or a log in a file. A large file is searched for damage only with `whole_file`.
+    """Run all checks. A large SQLite file is only checked for corruption if `whole_file` is set.
 
-    Raises ClusterError if no broker answers, UsageError for wrong settings or if there is no file, LogError if the file
-    cannot be opened, and AccessError if a right is missing, because an incomplete examination could miss a fault.
+    Raises ClusterError if no broker responds, UsageError for invalid settings or a missing file, and LogError if the
+    file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
     """
     examination = Examination(bootstrap, {"hot_path": hot_path()})
     if is_file(bootstrap):
         _examine_file(settings, path_of(bootstrap), examination, whole_file)
         return examination
     admin = open_admin(settings, bootstrap)
-    TopicNeeds.of(settings)  # a wrong setting is an error, not a finding
+    # Called for validation only: an invalid setting should raise rather than become a finding.
+    TopicNeeds.of(settings)
     has_coordinators = examine_needs(admin, settings, bootstrap, examination)
     is_fit = examination.well
     refuse_missing_rights(admin, "operator", settings.topic_prefix, (TOPIC, GROUP) if has_coordinators else (TOPIC,))
@@ -92,7 +93,8 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
     except LogError as error:
         examination.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.COPY, "topics", str(error))])
         return examination
-    except UsageError:  # missing topics or partitions are already a finding, and prevent the rest
+    except UsageError:
+        # Missing topics or partitions are already reported, and the remaining checks need them.
         if is_fit:
             sentence = "its brokers show no obstacle for a processor. The other checks need the topics"
             examination.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", sentence)])
@@ -105,7 +107,7 @@ def examine(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> 
 def _examine_twice(
     admin: AdminClient, settings: Settings, bootstrap: str, facts: TopicFacts, examination: Examination
 ) -> None:
-    """Look at offsets and transactions twice, and examine the processors' group, the lag and the waiting calls."""
+    """Sample offsets and open transactions twice, then check the consumer group, its lag and the pending calls."""
     group = f"{settings.topic_prefix}processor"
     prefix = settings.topic_prefix
     inputs = input_places(facts.partition_count, prefix)
@@ -114,7 +116,7 @@ def _examine_twice(
     offsets_config = group_offsets_config(settings, bootstrap, stable=False)
     before = offsets_of(admin, offsets_config, inputs)
     open_before, why_not = open_transactions(settings, bootstrap, places)
-    time.sleep(apart_s)  # to see whether anything moves meanwhile
+    time.sleep(apart_s)
     after = offsets_of(admin, offsets_config, inputs)
     open_after: list[OpenTransaction] = []
     if why_not is None:
@@ -129,7 +131,8 @@ def _examine_twice(
     }
     examination.facts["lag"] = [_lag_json(place, offsets) for place, offsets in sorted(after.items())]
     examination.facts["transactions"] = [transaction._asdict() for transaction in open_after]
-    if extra_partitions(admin, facts):  # then the assignor splits the inputs, and only `tool-calls` counts
+    # If partitions were added later, the assignor splits the inputs, and only `tool-calls` determines ownership.
+    if extra_partitions(admin, facts):
         inputs = [place for place in inputs if place.topic == facts.input_topics[0]]
     examination.add(examine_members(group, described, inputs))
     examination.add(examine_deleted(after))
@@ -155,7 +158,7 @@ def _lag_json(place: InputPlace, offsets: Offsets) -> dict[str, Any]:
 
 
 def _record_finder(admin: AdminClient, settings: Settings, bootstrap: str) -> Any:
-    """A function that says whether a range of offsets has a committed record."""
+    """Return a function that tests whether an offset range contains a committed record."""
 
     def has_record(topic: str, number: int, start: int, end: int) -> bool:
         history = KafkaHistory(number, admin, reader_config(settings, bootstrap))
@@ -164,7 +167,7 @@ def _record_finder(admin: AdminClient, settings: Settings, bootstrap: str) -> An
     return has_record
 
 
-# ---- questions over HTTP ------------------------------------------------------------------------------------------
+# ---- HTTP checks -----------------------------------------------------------------------------------------------------
 
 
 def _registry(settings: Settings) -> Iterator[Diagnosis]:
@@ -177,8 +180,7 @@ def _registry(settings: Settings) -> Iterator[Diagnosis]:
 
 
 def _why_silent(url: str) -> str | None:
-    """The reason why the url does not answer, or None. Even a refusal is an answer, because the request has no
-    credentials."""
+    """Return why the URL is unavailable, or None. A 4xx counts as available, since no credentials are sent."""
     scheme, _, rest = url.partition("://")
     try:
         with urllib.request.urlopen(f"{scheme}://{rest.rpartition('@')[2]}", timeout=_HTTP_TIMEOUT_S):
@@ -196,14 +198,18 @@ def _reason(error: OSError | ValueError) -> str:
 
 
 def _not_ready(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]:
-    """Ask the processors of this `slot` at /ready, if their address is set."""
+    """Query /ready on each local worker, if `metrics_address` is set explicitly.
+
+    `slots` holds the group members' names, which have the form `<settings.slot>-<worker number>`.
+    """
     if "metrics_address" not in settings.model_fields_set or not settings.metrics_address:
         return
     ours = {slot.rpartition("-")[2] for slot in slots if slot.rpartition("-")[0] == settings.slot}
     for worker in sorted(int(number) for number in ours if number.isdigit()) or [0]:
         host, port = address(settings.metrics_address, worker)
         if port == 0:
-            return  # each worker has chosen a free port, which is not known here
+            # The workers listen on ephemeral ports, which cannot be discovered from here.
+            return
         about = f"slot {settings.slot}-{worker} at {host}:{port}"
         if ":" in host:
             host = f"[{host}]"  # IPv6
@@ -216,7 +222,7 @@ def _not_ready(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]:
 
 
 def _ready_says(url: str) -> tuple[str | None, list[str]]:
-    """Why a worker is not ready, or None; and its clients that a quota throttles."""
+    """Return (why the worker is not ready or None, its Kafka clients that are throttled by a quota)."""
     try:
         with urllib.request.urlopen(url, timeout=_HTTP_TIMEOUT_S) as answer:
             return None, _listed(answer.read(65_536), "throttled")
@@ -235,11 +241,10 @@ def _listed(body: bytes, field: str) -> list[str]:
         return []
 
 
-# ---- a log in a file ----------------------------------------------------------------------------------------------
+# ---- SQLite checks ---------------------------------------------------------------------------------------------------
 
 
 def _examine_file(settings: Settings, path: Path, examination: Examination, whole: bool) -> None:
-    """Examine the log's place, the file itself, and its calls."""
     with LogFile(path, prefix=settings.topic_prefix) as log:
         examination.facts["file"] = {
             "bytes": path.stat().st_size,
@@ -262,7 +267,6 @@ def _examine_file(settings: Settings, path: Path, examination: Examination, whol
 
 
 def _place(path: Path, free_bytes: int) -> Iterator[Diagnosis]:
-    """Check the file's place: its kind of file system, and the room on its disk."""
     try:
         refuse_unfit(path)
     except UsageError as error:

@@ -1,4 +1,4 @@
-"""Examines the cluster: its controller, the copies of each partition, the topics and the clocks."""
+"""`doctor` checks for the Kafka cluster itself: its controller, replicas, topic configuration and clocks."""
 
 from collections.abc import Iterator, Sequence
 
@@ -22,16 +22,16 @@ _NEWEST: OffsetSpec = OffsetSpec.max_timestamp()  # type: ignore[no-untyped-call
 
 
 def refuse_missing_rights(admin: AdminClient, role: Role, prefix: str, kinds: Sequence[str] = (TOPIC, GROUP)) -> None:
-    """Raise AccessError if the role lacks an ACL for an examination or a repair.
+    """Raise AccessError if an ACL needed by `doctor` or `repair` is missing.
 
-    ACLs to write are only needed for `resolve`, so they are not checked.
+    The operator's WRITE ACLs are skipped, because only `resolve` needs them.
     """
     for_resolve = {right for right in rights_of("operator", prefix) if right.operation == "WRITE"}
     refuse_without(role, [right for right in missing_rights(admin, role, prefix, kinds) if right not in for_resolve])
 
 
 def examine_cluster(admin: AdminClient, settings: Settings, bootstrap: str, examination: Examination) -> None:
-    """Examine the cluster. Raises ClusterError if no broker answers."""
+    """Add the cluster's findings to `report`. Raises ClusterError if no broker responds."""
     described = wait("describe the cluster", admin.describe_cluster(request_timeout=ANSWER_TIMEOUT_S))
     metadata = ask(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S))
     controller = described.controller
@@ -54,7 +54,7 @@ def examine_cluster(admin: AdminClient, settings: Settings, bootstrap: str, exam
 
 
 def _copies(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
-    """Find the partitions of a topic that have no leader, or whose copies are not in sync."""
+    """Report partitions that are leaderless or under-replicated."""
     name = topic.topic or ""
     spec = None
     if name.startswith(prefix):
@@ -87,8 +87,7 @@ def _named(brokers: list[int]) -> str:
 
 
 def _internal_topics(metadata: ClusterMetadata) -> Iterator[Diagnosis]:
-    """Check the copies of Kafka's own topics for offsets and transactions. With one copy, one dead broker stops every
-    commit."""
+    """Report a low replication factor on Kafka's internal topics, where losing a broker can stop all commits."""
     if len(metadata.brokers) < _SAFE_COPIES:
         return
     for name in _INTERNAL:
@@ -112,7 +111,7 @@ def _difference(difference: TopicDifference, prefix: str) -> Diagnosis:
 
 
 def _missing_schemas(missing: Sequence[TopicDifference]) -> Iterator[Diagnosis]:
-    """One finding for all, because topics that another team has made lack every schema."""
+    """Report all missing schemas as one finding, because externally created topics lack all of them."""
     if missing:
         first = missing[0]
         more = ""
@@ -124,8 +123,10 @@ def _missing_schemas(missing: Sequence[TopicDifference]) -> Iterator[Diagnosis]:
 
 
 def _clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Iterator[Diagnosis]:
-    """Check the brokers' clocks by their newest records. A clock that is ahead shows there. One that is behind does
-    not, because the record may simply be old."""
+    """Report brokers whose newest record has a timestamp in the future.
+
+    A slow clock cannot be detected this way, because the record may simply be old.
+    """
     topics = [
         name for name in (topic_name(prefix, short_name) for short_name in INPUT_TOPICS) if name in metadata.topics
     ]
@@ -151,10 +152,9 @@ def _clocks(admin: AdminClient, metadata: ClusterMetadata, prefix: str) -> Itera
 
 
 def input_places(partition_count: int, prefix: str) -> list[TopicPartition]:
-    """Every partition of the four inputs."""
     return [TopicPartition(topic_name(prefix, name), n) for name in INPUT_TOPICS for n in range(partition_count)]
 
 
 def call_places(partition_count: int, prefix: str) -> list[TopicPartition]:
-    """Every partition of the six topics keyed by call."""
+    """Return every partition of the six topics that are keyed by call id."""
     return [TopicPartition(topic_name(prefix, name), n) for name in CALL_TOPICS for n in range(partition_count)]

@@ -1,4 +1,4 @@
-"""Examines whether a cluster offers what the processor needs. None of these checks needs the topics."""
+"""`doctor` checks that a cluster has the Kafka features the processor needs. They work before the topics exist."""
 
 import time
 from collections.abc import Iterator, Mapping
@@ -24,14 +24,14 @@ _NEEDED_REQUESTS = {
     11: (5, "static members of a group"),  # JoinGroup
     3: (10, "ids of topics"),  # Metadata
 }
-"""Requests of Kafka's protocol by their keys, with their lowest version and their purpose."""
+"""Kafka API key -> (minimum version, the feature that needs it)."""
 _COORDINATOR_WITHIN_S = 5.0
-"""A new cluster creates its topic for transactions when it is first asked for a coordinator."""
+"""A new cluster needs time to create `__transaction_state` on the first coordinator lookup."""
 _SHOWN_QUOTAS = 5
 
 
 def examine_needs(admin: AdminClient, settings: Settings, bootstrap: str, examination: Examination) -> bool:
-    """Add the findings. Returns whether groups and transactions can be examined."""
+    """Add findings to `report`, and return whether the group and transaction checks can run."""
     shown = broker_settings(admin)
     topics = ask(f"list the topics at {bootstrap}", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S)).topics
     faults = list(broker_faults(shown, settings, topics))
@@ -51,7 +51,8 @@ def examine_needs(admin: AdminClient, settings: Settings, bootstrap: str, examin
         with TransactionWitness(settings, bootstrap) as witness:
             quotas = witness.quotas()
             examination.add(examine_quotas(quotas, str(settings.kafka.get("client.id", "rdkafka"))))
-            newest = witness.newest_requests(max(shown, key=lambda number: bool(shown[number])))  # one that answers
+            # Prefer a broker that returned its config, since it is known to respond.
+            newest = witness.newest_requests(max(shown, key=lambda number: bool(shown[number])))
             lacks = list(examine_requests(newest)) or list(_coordinators(admin, settings, witness))
     except CannotAskError as error:
         sentence = f"its support for transactions and its quotas could not be checked ({error})"
@@ -65,7 +66,8 @@ def _refused_topics(admin: AdminClient, settings: Settings, bootstrap: str) -> I
     try:
         try_missing_topics(admin, settings.topic_prefix, bootstrap, TopicNeeds.of(settings))
     except AccessError:
-        return  # another user creates the topics
+        # The topics are presumably created by another principal.
+        return
     except UsageError as error:
         yield Diagnosis(
             Severity.CRITICAL, DiagnosisKind.TOPIC, "topics", f"`epochfence topics apply` would fail: {error}"
@@ -73,7 +75,7 @@ def _refused_topics(admin: AdminClient, settings: Settings, bootstrap: str) -> I
 
 
 def examine_requests(newest: Mapping[int, int]) -> Iterator[Diagnosis]:
-    """Find requests that the cluster does not know. `newest` has the highest version of each one that it knows."""
+    """Report unsupported features. `max_versions` maps each API key to the highest version the broker supports."""
     lacking = {purpose for key, (version, purpose) in _NEEDED_REQUESTS.items() if newest.get(key, -1) < version}
     for purpose in sorted(lacking):
         effect = "no new log can be created" if purpose == "ids of topics" else "no processor can work"
@@ -103,7 +105,7 @@ def _no_coordinator(of: str, topic: str, stem: str) -> Diagnosis:
 
 
 def examine_quotas(quotas: list[Quota], client_id: str) -> Iterator[Diagnosis]:
-    """Name the quotas that may apply to a processor. Its user is not known here."""
+    """Report quotas that may apply to the processor. Its principal is unknown, so any user's quota qualifies."""
     ours = [
         quota for quota in quotas if "ip" not in quota.entity and quota.entity.get("client-id") in (None, client_id)
     ]

@@ -1,4 +1,4 @@
-"""The findings of the doctor, ordered by severity. Each is a sentence that ends with what to do."""
+"""The report of `epochfence doctor`: findings sorted by severity, each with a message that says what to do."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -7,22 +7,23 @@ from typing import Any, NamedTuple
 
 
 class Severity(IntEnum):
-    """The severity of a finding. The lowest value comes first."""
+    """Lower values are more severe and sort first."""
 
     CRITICAL = 0
-    """Something does not work now or may be lost, or an effect may exist that should not."""
+    """Something is broken, data may be lost, or a tool's unwanted side effect may exist."""
     WARNING = 1
-    """Everything works, but one more fault would stop it, or it will soon stop."""
+    """The system works, but will fail soon or after one more fault."""
     NOTE = 2
-    """Something could not be checked, is being repaired, or is good to know. No fault is known."""
+    """Informational, such as a skipped check or a repair in progress."""
 
 
 class DiagnosisKind(StrEnum):
-    """The kind of a fault."""
+    """The category of a finding, as shown in the JSON output."""
 
     MAY_STAND = "MAY_STAND"
-    """Effects that may still exist. They come first, because they may cost money."""
+    """Side effects of aborted calls may still exist. Listed first, because they may cost money."""
     NOT_FINAL = "NOT_FINAL"
+    """An effect landed after its undo had reported success."""
     REJECTED_SUCCESSES = "REJECTED_SUCCESSES"
     REJECTED_INPUTS = "REJECTED_INPUTS"
     COPY = "COPY"
@@ -34,11 +35,12 @@ class DiagnosisKind(StrEnum):
     INTERNAL_TOPIC = "INTERNAL_TOPIC"
     TOPIC = "TOPIC"
     BROKER = "BROKER"
-    """A setting of a broker, or something that the cluster does not offer."""
+    """A wrong broker setting, or an unsupported Kafka feature."""
     QUOTA = "QUOTA"
     CLOCK = "CLOCK"
     NO_PROCESSOR = "NO_PROCESSOR"
     STRANGER = "STRANGER"
+    """A member of the processors' consumer group is not a processor."""
     ASSIGNMENT = "ASSIGNMENT"
     STANDSTILL = "STANDSTILL"
     INPUT_DELETED = "INPUT_DELETED"
@@ -48,12 +50,12 @@ class DiagnosisKind(StrEnum):
     NOT_READY = "NOT_READY"
     WAITING_CALLS = "WAITING_CALLS"
     FILE = "FILE"
-    """A fault of a log in a file, or of its place."""
+    """A problem with a SQLite log or its file system."""
     NOT_EXAMINED = "NOT_EXAMINED"
 
 
 class Diagnosis(NamedTuple):
-    """A fault. `about` is a topic, `topic[partition]`, a slot or an address."""
+    """One finding. `subject` is, for example, a topic, `topic[partition]`, a processor slot or an address."""
 
     severity: Severity
     kind: DiagnosisKind
@@ -64,7 +66,6 @@ class Diagnosis(NamedTuple):
         return f"{self.severity.name:<8} {self.about}: {self.sentence}"
 
     def to_json(self) -> dict[str, str]:
-        """The finding as JSON data, with its severity and its kind as texts."""
         return {
             "severity": self.severity.name,
             "kind": str(self.kind),
@@ -75,11 +76,9 @@ class Diagnosis(NamedTuple):
 
 @dataclass
 class Examination:
-    """The result of an examination: facts and faults."""
-
     bootstrap: str
     facts: dict[str, Any] = field(default_factory=dict)
-    """Values of the cluster, good or bad: brokers, group, lag, transactions."""
+    """Raw observations, such as brokers, group members, lag and open transactions."""
     findings: list[Diagnosis] = field(default_factory=list)
 
     def add(self, findings: Iterable[Diagnosis]) -> None:
@@ -88,11 +87,9 @@ class Examination:
 
     @property
     def well(self) -> bool:
-        """Whether there is no known fault."""
         return all(finding.severity is Severity.NOTE for finding in self.findings)
 
     def to_json(self) -> dict[str, Any]:
-        """The whole examination as JSON data: whether all is well, the facts, and the findings."""
         findings = [finding.to_json() for finding in self.findings]
         return {"well": self.well, "bootstrap": self.bootstrap, **self.facts, "findings": findings}
 

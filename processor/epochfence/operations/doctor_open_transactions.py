@@ -1,4 +1,8 @@
-"""Says what to do about each open transaction on the topics."""
+"""`doctor` checks for open Kafka transactions, which block read_committed consumers such as the processor.
+
+The checks compare two samples, `before` and `after`. A transaction is *hanging* if it is open on a partition although
+no coordinator is going to end it.
+"""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -6,7 +10,7 @@ from datetime import UTC, datetime
 from confluent_kafka import TopicPartition
 
 from epochfence.log.kafka.open_transactions import CannotAskError, OpenTransaction, TransactionWitness
-from epochfence.log.kafka.open_transactions import Quota as Quota  # these two were here up to 0.5.0
+from epochfence.log.kafka.open_transactions import Quota as Quota  # re-exports for 0.5.0 and earlier
 from epochfence.log.kafka.open_transactions import security_of as security_of
 from epochfence.operations.consumer_group_lag import InputPlace, Offsets, timeouts_behind
 from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Severity
@@ -15,16 +19,16 @@ from epochfence.system.clock import wall_clock_ms
 
 _LONG_OPEN_S = 10.0
 _PAST_TIMEOUT_S = 20.0
-"""The extra time for a transaction after its timeout, because a coordinator checks timeouts every 10 s."""
+"""Coordinators only check for expired transactions every 10 s."""
 _LONGEST_S = 900.0
-"""The longest transaction timeout that a cluster allows by default (transaction.max.timeout.ms)."""
+"""Kafka's default for transaction.max.timeout.ms."""
 _ABORTED = frozenset({"PrepareAbort", "CompleteAbort"})
 
 
 def open_transactions(
     settings: Settings, bootstrap: str, places: list[TopicPartition]
 ) -> tuple[list[OpenTransaction], str | None]:
-    """The open transactions, or the reason why they cannot be listed."""
+    """Return (open transactions, None), or ([], error message) if they cannot be listed."""
     try:
         with TransactionWitness(settings, bootstrap) as witness:
             return witness.open_on(places), None
@@ -35,7 +39,7 @@ def open_transactions(
 def examine_transactions(
     before: list[OpenTransaction], after: list[OpenTransaction], offsets: dict[InputPlace, Offsets]
 ) -> Iterator[Diagnosis]:
-    """Find transactions that are open for a long time, that hold up timeouts, or that hang."""
+    """Report transactions that hang, stay open for long, or block the `timeouts` topic."""
     seen = {_identity(transaction): transaction for transaction in before}
     now_ms = wall_clock_ms()
     for transaction in after:
@@ -74,7 +78,7 @@ def _identity(opened: OpenTransaction) -> tuple[str, int, int, int]:
 
 
 def _way_out(opened: OpenTransaction, age_s: float) -> str:
-    """The advice for a transaction that hangs. An abort discards its records, which may be committed."""
+    """Return advice for a hanging transaction. Aborting is not always safe: it may discard committed records."""
     if opened.transactional_id is None and age_s <= _LONGEST_S:
         return (
             "no coordinator knows it now. Do not abort it yet, because it may still commit. Run `epochfence doctor` "
@@ -115,7 +119,7 @@ def _description(opened: OpenTransaction, age_s: float, offsets: Offsets | None)
 def examine_held_back(
     before: dict[InputPlace, Offsets], after: dict[InputPlace, Offsets], apart_s: float, why_not: str
 ) -> Iterator[Diagnosis]:
-    """Find open transactions by offsets alone, if they cannot be listed."""
+    """Infer open transactions from a stuck last stable offset. The fallback for when they cannot be listed."""
     sentence = f"open transactions could not be listed ({why_not}): only records that wait behind them are shown"
     yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "transactions", sentence)
     for (topic, number), offsets in sorted(after.items()):

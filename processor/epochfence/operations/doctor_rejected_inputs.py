@@ -1,4 +1,7 @@
-"""Finds misconfigured senders, and the calls whose successes they have lost."""
+"""`doctor` check for events that the processor rejected, which point to a misconfigured sender.
+
+A rejected success result is the most serious case: the tool's effect happened, but its call does not record it.
+"""
 
 import time
 from collections.abc import Iterator
@@ -14,13 +17,13 @@ from epochfence.operations.doctor_findings import Diagnosis, DiagnosisKind, Seve
 from epochfence.settings import Settings
 
 RECENT_MS = 3_600_000
-"""A sender without a rejection for this long counts as corrected."""
+"""A sender with no rejection for this long is assumed to be fixed."""
 _OFFSETS = 25_000
 _LOOK_S = 20.0
 
 
 def examine_rejected_inputs(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
-    """Examine the newest decisions of each partition, and the extra partitions. Raises ClusterError."""
+    """Scan each partition's newest decisions, and any partitions added after setup. Raises ClusterError."""
     topic = topic_name(settings.topic_prefix, DECISIONS)
     deadline_s = time.monotonic() + _LOOK_S
     sentence = "not all of it was searched for rejected inputs: `epochfence audit rejected` does that"
@@ -39,7 +42,7 @@ def examine_rejected_inputs(settings: Settings, address: str, now_ms: int) -> It
         is_recent = now_ms - group.newest.timestamp_ms < RECENT_MS
         severity = Severity.WARNING if is_recent else Severity.NOTE
         yield Diagnosis(severity, DiagnosisKind.REJECTED_INPUTS, group.kind.topic, str(group))
-    # No command closes the case of an unknown call, so it must not keep `doctor` failing for ever.
+    # NO_CALL is only a note: no command can resolve an unknown call, so `doctor` would otherwise fail forever.
     severities = {
         EffectState.MAY_STAND: Severity.CRITICAL,
         EffectState.NOT_CHECKED: Severity.WARNING,

@@ -1,4 +1,8 @@
-"""Finds problems in the epoch table: effects that may still exist, and calls that wait for a compensator."""
+"""`doctor` checks on the calls in the epoch table. They report two problems:
+
+- Outstanding effects: a call was aborted, but its side effect, such as a booking, may still exist ("may stand").
+- Overdue undos: no compensator (the client that runs undos) has responded, so probably none is running.
+"""
 
 import time
 from collections import Counter
@@ -21,13 +25,13 @@ from epochfence.settings import Settings
 from epochfence.text.printable import printable
 
 WAITING_S = 60.0
-"""A running compensator is faster than this."""
+"""A running compensator responds well within this time."""
 _LOOK_S = 10.0
-"""The longest time to read the table, and to read the decisions."""
+"""Applies separately to each scan of the table or the decisions."""
 
 
 class _CallSummary(NamedTuple):
-    """The facts about a call that are kept."""
+    """The parts of a CallRecord that these checks keep in memory."""
 
     partition: int
     call_id: str
@@ -35,22 +39,16 @@ class _CallSummary(NamedTuple):
     opened_at_ms: int
     live_since_ms: int
     waits: bool
-    """Whether it has waited for a compensator for more than WAITING_S."""
     may_stand: bool
-    """Whether an effect of it may still exist."""
     is_late: bool
-    """Whether a success came after the commit with `orphans = REPORT`."""
+    """Whether the call is flagged, or a success arrived after it committed under `orphans = REPORT`."""
     is_flagged: bool
-    """Whether it cannot be compensated again."""
+    """Whether a late effect may remain that cannot be undone, because rules version 1 dropped the arguments."""
     is_seen_to: bool
-    """Whether its compensation was sent less than WAITING_S ago."""
 
 
 def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
-    """Find calls whose effect may still exist, and calls that have waited for their compensator for WAITING_S.
-
-    Raises ClusterError.
-    """
+    """Report outstanding effects and overdue undos. Raises ClusterError."""
     topic = topic_name(settings.topic_prefix, "epoch-table")
     deadline_s = time.monotonic() + _LOOK_S
     calls: list[_CallSummary] = []
@@ -65,7 +63,8 @@ def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iter
                     call = _call(number, record, now_ms)
                 if call is not None and (call.waits or call.may_stand):
                     newest[found.key] = call
-            calls += newest.values()  # only at the end, because a later record may replace an earlier one
+            # Only use fully read partitions, because a later record may supersede an earlier one.
+            calls += newest.values()
     except Stopped:
         sentence = f"reading it took longer than {_LOOK_S:.0f} s, so not all calls were checked"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, sentence)
@@ -96,17 +95,14 @@ def _call(partition: int, record: CallRecord, now_ms: int) -> _CallSummary:
     )
 
 
-# ---- effects that may still stand -----------------------------------------------------------------------------------
-
-
 def _standing(settings: Settings, bootstrap: str, calls: list[_CallSummary], topic: str) -> Iterator[Diagnosis]:
-    """Report the effects that may still stand. It is only a note if a compensator is working on all of them."""
+    """Report effects that may still exist. This is critical unless all of them are being undone."""
     late = [call for call in calls if call.is_late]
     report = None
     if late:
         report = _report(settings, bootstrap, late)
     if report is not None:
-        # The record does not show whether a flagged effect came before the OK or after it. The log does.
+        # Only the decisions show whether a flagged effect landed before or after its undo succeeded.
         stands = {(waiting.call.partition, waiting.call.call_id) for waiting in report.may_stand}
         calls = [call for call in calls if not call.is_flagged or (call.partition, call.call_id) in stands]
     if not calls:
@@ -140,7 +136,7 @@ def _without_undo(settings: Settings, bootstrap: str, calls: Iterable[_CallSumma
 
 
 def _report(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -> Report | None:
-    """The report since the first of these calls opened; None if it takes too long."""
+    """Audit the log from when the oldest of these calls opened. Return None on a timeout or error."""
     deadline_s = time.monotonic() + _LOOK_S
     since_ms = min(call.opened_at_ms for call in calls)
     try:
@@ -148,9 +144,6 @@ def _report(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -
         return make_report(archive, sorted({call.partition for call in calls}), TimeRange(since_ms))
     except (EpochfenceError, Stopped):
         return None
-
-
-# ---- calls without a compensator ------------------------------------------------------------------------------------
 
 
 def _waiting(waiting: list[_CallSummary], topic: str, now_ms: int) -> Diagnosis:

@@ -1,7 +1,8 @@
-"""Checks an export for an import, and gives its records as the new log must have them.
+"""The input side of `epochfence import`: verify an export, and adapt its records to the target log.
 
-The new log has other topic ids, so that no journal takes it for the old one. A checkpoint names these ids, and the
-chain does not cover a checkpoint. So only the checkpoints change. Events keep their offsets, and so do fence tokens.
+The target has new topic ids, so that clients cannot mistake it for the original. Checkpoints embed those ids and are
+rewritten, which is safe because the hash chain does not cover them. Events keep their offsets, so the fencing tokens
+derived from them stay valid.
 """
 
 from collections.abc import Callable, Iterator
@@ -25,14 +26,13 @@ from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder, en
 from epochfence.wire.own_codecs import checkpoint_encoders
 
 Progress = Callable[[str], None]
-"""Gets the present step in words."""
 _PROGRESS_EVERY = 2_000
 
 
 class ImportSource:
-    """A whole and sound export of topics with `prefix`.
+    """A complete, verified export.
 
-    Raises UsageError if it is no export or only a part of a log, LogError if it is damaged.
+    Raises UsageError if `directory` is not a full export with the topic prefix `prefix`, or LogError if it is corrupt.
     """
 
     def __init__(self, directory: Path, prefix: str, progress: Progress) -> None:
@@ -58,7 +58,7 @@ class ImportSource:
         self.why_not_into_kafka = why_not_into_kafka(self._archive, self.manifest)
         self.calls = proof.counts["calls"]
         self.retention_ms = 0
-        """The longest retention that the old log had at its end."""
+        """The highest `retention_ms` among the partitions' final checkpoints."""
         self._timeouts = {number: self._timeouts_of(number) for number in self._archive.partitions}
         self.running_calls = sum(map(len, self._timeouts.values()))
 
@@ -67,7 +67,10 @@ class ImportSource:
             raise UsageError(f"{directory} is not a whole log: {'; '.join(missing)}. Nothing was written")
 
     def _timeouts_of(self, number: int) -> list[LogRecord]:
-        """A Timeout for each call whose tool was running. In a new log a gateway would start that tool again."""
+        """Build a Timeout for each in-flight call, so that no gateway runs its tool again in the new log.
+
+        Also updates `retention_ms` from this partition's final checkpoint.
+        """
         running: dict[str, Decision] = {}
         last: Checkpoint | None = None
         for record in self._sealed(number):
@@ -82,7 +85,8 @@ class ImportSource:
             return []
         history = self._archive.partition(number)
         at_ms = last.stream_time_ms
-        for position in last.inputs:  # an answer without a decision comes first
+        # Timestamp the timeouts after all undecided inputs, so that a pending result is processed first.
+        for position in last.inputs:
             for record in history.read(position.topic, max(0, position.next_offset - 1), 1 << 62):
                 at_ms = max(at_ms, record.timestamp_ms)
         start = history.bounds(self._archive.prefix + "timeouts").high_watermark
@@ -96,7 +100,7 @@ class ImportSource:
         return iter(read_sealed(self._archive, number, bounds))
 
     def records(self, topic: str, number: int, facts: TopicFacts) -> Iterator[LogRecord]:
-        """The records of a topic, without its prefix, for a log with these facts. Void decisions are left out."""
+        """Yield the records to write to the target, skipping decisions that never committed. `topic` has no prefix."""
         for count, record in enumerate(self._records(topic, number, facts)):
             if count % _PROGRESS_EVERY == 0:
                 self._progress(f"partition {number}: {count:,} of {topic}")
@@ -118,7 +122,7 @@ class ImportSource:
             yield from self._timeouts[number]
 
     def schemas(self) -> dict[bytes, bytes]:
-        """The schemas of all writers, by their keys. Those of a registry are in the manifest."""
+        """Return the writer schemas by record key, except those from a schema registry, which are in the manifest."""
         newest = {record.key: record.value for record in self._records(SCHEMAS, 0, self.facts)}
         return {
             key: value
@@ -127,7 +131,7 @@ class ImportSource:
         }
 
     def _decision(self, value: bytes, facts: TopicFacts) -> bytes:
-        """The bytes of a decision, with the topic ids of the new log in its checkpoint."""
+        """Put the target's topic ids into the checkpoint, if any, at the end of an encoded decision."""
         checkpoint = self.decoder.glance(value).checkpoint
         if checkpoint is None:
             return value
@@ -138,7 +142,6 @@ class ImportSource:
 
 
 def _moved(checkpoint: Checkpoint, facts: TopicFacts) -> Checkpoint:
-    """The checkpoint with the topic ids of the new log."""
     old_id = checkpoint.topic_ids(facts.decisions_topic)[facts.decisions_topic]
     inputs = zip(checkpoint.inputs, facts.input_topic_ids, strict=True)
     return replace(

@@ -1,12 +1,12 @@
-"""Imports an export into empty topics.
+"""`epochfence import` for Kafka: write an export into empty topics.
 
-1. The topics of events and `decisions` get the timestamp type CreateTime, so that each record keeps its time. A
-   processor does not start on such topics, and so it never sees half of an import.
-2. Each record is written at its old offset (import_writer.py). The decisions come first:
-   without their events a processor refuses them, also if it does not check the settings of topics.
-3. The topics get the type LogAppendTime again.
+1. Switch the input topics and `decisions` to CreateTime, so that records keep their timestamps. The processor refuses
+   to start on such topics, so it never sees a partial import.
+2. Write each record at its original offset (import_writer.py). Decisions go first: even a processor that skips the
+   topic checks rejects decisions whose events are missing.
+3. Switch the topics back to LogAppendTime.
 
-After a kill, a new import finds the type CreateTime. It compares the topics with the export, and writes the rest.
+After a crash, the next run finds CreateTime still set, compares the topics with the export, and writes the rest.
 """
 
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ _FLUSH_S = 120.0
 
 
 class ClusterImport:
-    """The topics of `settings`. Raises UsageError if they are missing, in use or not empty, and ClusterError."""
+    """An import into the configured topics. Raises UsageError if they are missing, in use or not empty."""
 
     def __init__(self, settings: Settings, bootstrap: str) -> None:
         self._settings = settings
@@ -64,7 +64,7 @@ class ClusterImport:
             raise UsageError("a processor runs on these topics: stop it and all clients. Nothing was written")
 
     def _was_begun(self) -> bool:
-        """Whether an earlier import was killed: it has left the timestamp type CreateTime on a topic."""
+        """Return whether an unfinished import left any topic set to CreateTime."""
         asked = [ConfigResource(ResourceType.TOPIC, self._prefix + topic) for topic in _TIMED]
         for topic, future in self._admin.describe_configs(asked, request_timeout=ANSWER_TIMEOUT_S).items():
             needs = f"DESCRIBE_CONFIGS on the topic {topic.name}"
@@ -74,9 +74,10 @@ class ClusterImport:
         return False
 
     def run(self, source: ImportSource) -> None:
-        """Write the export. After a ClusterError it can be run again."""
+        """Write the export. Safe to retry after a ClusterError."""
         self._refuse_misfit(source)
-        self._refuse_processors()  # again, because the export was verified meanwhile
+        # Check again: a processor may have started while the export was being verified.
+        self._refuse_processors()
         numbers = range(self._facts.partition_count)
         has_gaps = offsets_without_record(source.manifest) > 0
         writer = ImportWriter(self._settings, self._bootstrap, self._admin, has_gaps=has_gaps)
@@ -85,7 +86,8 @@ class ClusterImport:
         writer.append(self._prefix + SCHEMAS, 0, (LogRecord(0, 0, *pair) for pair in source.schemas().items()))
         for topic, of_partitions in steps.items():
             writer.run_steps(self._prefix + topic, of_partitions)
-        for number in numbers:  # a second copy of the table changes nothing
+        # The table is keyed, so writing it again after an interruption is harmless.
+        for number in numbers:
             writer.append(self._prefix + EPOCH_TABLE, number, source.records(EPOCH_TABLE, number, self._facts))
         self._set_type("LogAppendTime")
 
@@ -100,7 +102,7 @@ class ClusterImport:
             raise UsageError(f"{source.why_not_into_kafka}: import the export into a file. Nothing was written")
 
     def _steps_left(self, source: ImportSource, topic: str, number: int) -> Iterator[WriteStep]:
-        """The steps after the records that an earlier try has written. Raises UsageError for any other record."""
+        """Plan the writes, skipping what an earlier attempt wrote. Raises UsageError if the topic has other records."""
         history = self._histories[number]
         name = self._prefix + topic
         end = history.bounds(name).high_watermark
@@ -110,7 +112,7 @@ class ClusterImport:
             if there != next(wanted, None):
                 raise self._not_empty(topic)
             count += 1
-        # A new reading, so that the files of all topics are not open at once.
+        # Use a fresh, lazy iterator. Reusing `expected` would keep the files of all topics open at once.
         return write_steps(islice(source.records(topic, number, self._facts), count, None), end)
 
     def _set_type(self, value: str) -> None:

@@ -1,4 +1,4 @@
-"""Imports an export into a file. It builds the log under another name, so the file is whole or is not there."""
+"""`epochfence import` for SQLite. The log is built under a temporary name and renamed, so the import is atomic."""
 
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -25,7 +25,7 @@ _SIDE_FILES = ("-wal", "-shm", "-journal")
 
 
 def refuse_used_file(path: Path) -> None:
-    """Raise UsageError unless there is no file at `path`, or a log without records."""
+    """Raise UsageError if `path` holds a log with records. A missing file is fine."""
     if path.exists() and path.stat().st_size:
         with LogFile(path) as log:
             numbers = range(log.facts.partition_count)
@@ -34,12 +34,13 @@ def refuse_used_file(path: Path) -> None:
 
 
 def import_to_file(source: ImportSource, path: Path) -> None:
-    """Raises UsageError if the log is in use or not empty, and the errors of LogFile."""
+    """Write the export to `path`. Raises UsageError if that log is in use or not empty, and LogFile's errors."""
     unfinished = path.with_name(f"{path.name}-importing")
     with alone_with(path), errors_named(path):
         refuse_used_file(path)
         _refuse_side_files(path)
-        for ending in ("", *_SIDE_FILES):  # left by an import that was killed
+        # Remove the leftovers of an interrupted import.
+        for ending in ("", *_SIDE_FILES):
             unfinished.with_name(unfinished.name + ending).unlink(missing_ok=True)
         count = source.facts.partition_count
         with LogFile(unfinished, writable=True, prefix=source.manifest.prefix, partitions=count) as log:
@@ -54,7 +55,7 @@ def import_to_file(source: ImportSource, path: Path) -> None:
 
 
 def _refuse_side_files(path: Path) -> None:
-    """SQLite would apply the write-ahead log of another file to the new one."""
+    """Reject a leftover write-ahead log, which SQLite would apply to the new file."""
     if path.with_name(f"{path.name}-wal").exists():
         raise UsageError(f"{path}-wal exists: a program has this log open, or its main file is lost. Name a new file")
 
@@ -70,8 +71,9 @@ def _write_schemas(source: ImportSource, log: LogFile) -> None:
 
 
 def _write_partition(source: ImportSource, log: LogFile, number: int) -> None:
-    """Write a partition's events and decisions, pack the old ones, and then write its table."""
-    for topic in PACKED_TOPICS:  # the decisions come last, because a pack takes their events with it
+    """Write a partition's events and decisions, pack (compress) the old ones, then write its epoch table."""
+    # Decisions come last, because packing them also packs their events.
+    for topic in PACKED_TOPICS:
         for batch in _batches(source.records(topic, number, log.facts)):
             with log.transaction():
                 log.append(topic, number, cast(list[Row], batch))

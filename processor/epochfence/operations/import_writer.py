@@ -1,11 +1,12 @@
-"""Writes the records of an import to a topic, each at its old offset.
+"""Write imported records to Kafka, each at its original offset.
 
-A sender's transactions leave offsets without a record. Transactions of our own repeat these gaps:
+Transactions in the original log left offsets without a visible record. Kafka cannot skip offsets, so the writer
+recreates each gap with a transaction:
 
-- One offset: the record before it is committed in a transaction, whose marker takes the offset.
-- More: an aborted transaction fills all but the last with empty records, and its marker takes the last.
+- A gap of one offset: commit the preceding record in a transaction, whose commit marker fills the gap.
+- A longer gap: write empty records and abort. The abort marker fills the last offset.
 
-The partitions of a topic share these transactions, because each one takes several round trips.
+Transactions cost several round trips, so each one serves all partitions of the topic.
 """
 
 import time
@@ -30,8 +31,6 @@ _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 class WriteMode(Enum):
-    """How a step writes."""
-
     PLAIN = auto()
     COMMITTED = auto()
     ABORTED = auto()
@@ -46,10 +45,11 @@ class WriteStep(NamedTuple):
 
 
 def write_steps(records: Iterable[LogRecord], end: int) -> Iterator[WriteStep]:
-    """The steps that append these records to a partition with this end offset. Raises UsageError if none can."""
+    """Yield the steps that append `records` at their offsets. Raises UsageError if an offset is unreachable."""
     for record, following in pairwise(chain(records, [None])):
         assert record is not None
         gap = record.offset - end
+        # An aborted transaction takes at least two offsets: a record and its marker.
         if gap < 0 or gap == 1:
             raise UsageError(
                 f"a record cannot get its offset {record.offset}, because its partition ends at {end}: an import was "
@@ -66,9 +66,10 @@ def write_steps(records: Iterable[LogRecord], end: int) -> Iterator[WriteStep]:
 
 
 class ImportWriter:
-    """With `has_gaps` it takes a transactional id, which also ends the open transaction of a killed import.
+    """Produces the records of an import. Raises ClusterError, or UsageError for a missing ACL.
 
-    Raises ClusterError, or UsageError for a missing ACL.
+    `has_gaps` initializes a transactional producer, which also ends any transaction that an interrupted import left
+    open.
     """
 
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, *, has_gaps: bool) -> None:
@@ -89,7 +90,7 @@ class ImportWriter:
         self._flush(self._plain, topic)
 
     def run_steps(self, topic: str, steps: Mapping[int, Iterator[WriteStep]]) -> None:
-        """Carry out the steps of each partition."""
+        """Advance every partition to its next gap, fill those gaps together, and repeat until all steps are done."""
         while steps:
             reached = {number: self._write_until_gap(topic, number, rest) for number, rest in steps.items()}
             self._flush(self._plain, topic)
@@ -101,7 +102,7 @@ class ImportWriter:
             steps = {number: steps[number] for number in at_gap}
 
     def _write_until_gap(self, topic: str, number: int, steps: Iterator[WriteStep]) -> WriteStep | None:
-        """Returns the first step that needs a transaction, or None at the end."""
+        """Write up to the first step that needs a transaction and return it, or None if there is none."""
         for step in steps:
             if step.mode is not WriteMode.PLAIN:
                 return step
@@ -121,7 +122,7 @@ class ImportWriter:
         self._wait_for_markers(topic, steps)
 
     def _wait_for_markers(self, topic: str, steps: Mapping[int, WriteStep]) -> None:
-        """The coordinator answers before it writes the markers, so the next plain record could overtake them."""
+        """Wait for the transaction markers. They are written asynchronously, so the next record could overtake them."""
         asked = {TopicPartition(topic, number): _LATEST for number in steps}
         deadline_s = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline_s:
@@ -132,7 +133,7 @@ class ImportWriter:
         raise no_answer(f"write to {topic}", "a transaction marker was not written")
 
     def _send(self, producer: Producer, topic: str, number: int, record: LogRecord, offset: int | None) -> None:
-        """With an `offset`, check that the record gets it, and keeps its time."""
+        """Produce a record. If `expected_offset` is set, verify its offset and timestamp on delivery."""
 
         def delivered(error: KafkaError | None, message: Message) -> None:
             if error is not None:

@@ -1,16 +1,13 @@
-"""Repairs a log that a start refuses.
+"""`epochfence repair`: fix a log on which the processor refuses to start.
 
-| reason why the processor does not start | repair |
-|---|---|
-| only `epoch-table` is wrong | it is built again from the decisions, and each decision is compared with the fold |
-| inputs were deleted before their decision | the gap is accepted. A decision REPAIRED names it for ever |
-| anything else | none: missing or changed decisions, another number of partitions, a topic that was created again |
+`RepairPlanner` works for any log, and `ClusterRepairer` applies its plans to Kafka. Two faults can be repaired:
 
-A topic that was created again cannot be accepted. A decision names its input by topic and offset, and the incarnation
-of a call is the offset of its ToolCall. In a new topic other records have the old offsets. An audit could not tell them
-apart, and a new call could get an old fence token and idempotency key.
+- `epoch-table`, the snapshot of all calls, is wrong. It is rebuilt by replaying and verifying the decisions.
+- Input records were deleted before being processed. The gap is skipped, and recorded in a REPAIRED decision.
 
-A repair changes only the cause of the refusal. All other checks of a start must succeed afterwards.
+All other startup checks must still pass. Missing or altered decisions, a changed partition count and a recreated topic
+cannot be repaired. A recreated topic reuses offsets, which identify both inputs and calls: audits would confuse the
+records, and a new call could get an old call's fencing token and idempotency key.
 """
 
 import time
@@ -50,7 +47,7 @@ from epochfence.wire.codec import CHECKPOINT_KEY, EventDecoder, OutputDecoder, e
 
 
 class DeletedInputs(NamedTuple):
-    """Records of an input, from `first` to `last`, that were deleted before their decision."""
+    """An inclusive range of input offsets that were deleted before being processed."""
 
     topic: str
     first: int
@@ -59,22 +56,19 @@ class DeletedInputs(NamedTuple):
 
 @dataclass
 class Plan:
-    """The plan for a partition's repair. It is empty if the processor can start."""
+    """The repairs that one partition needs, if any."""
 
     number: int
     gaps: list[DeletedInputs] = field(default_factory=list)
     rebuilds_table: bool = False
     refusal: str | None = None
-    """The reason why a repair is not possible, and what to do."""
     recovered: Recovered | None = None
 
     @property
     def needed(self) -> bool:
-        """Whether a repair is needed."""
         return bool(self.gaps) or self.rebuilds_table
 
     def sentences(self) -> list[str]:
-        """The plan in sentences."""
         if self.refusal is not None:
             return [f"cannot be repaired: {self.refusal}"]
         said = []
@@ -89,7 +83,6 @@ class Plan:
         return said or ["nothing to repair"]
 
     def to_json(self) -> dict[str, Any]:
-        """The plan for this partition as JSON data."""
         return {
             "partition": self.number,
             "needed": self.needed,
@@ -100,7 +93,7 @@ class Plan:
 
 
 class RepairPlanner:
-    """Makes the plans for a log's partitions."""
+    """Works out a partition's repairs, and produces the records that apply them."""
 
     def __init__(
         self, facts: TopicFacts, configured: Parameters, decoders: tuple[EventDecoder, ...], outputs: OutputDecoder
@@ -113,9 +106,9 @@ class RepairPlanner:
     def plan(
         self, number: int, history: PartitionHistory, group_offsets: tuple[int, ...], named_seq: int | None = None
     ) -> Plan:
-        """The plan for a partition. Raises ClusterError if the cluster does not answer.
+        """Run startup recovery, relaxing one check after each repairable error, and plan a fix for each.
 
-        `named_seq` as in Recovery.
+        `group_seq` is the checkpoint seq in the consumer group's offset metadata, if any. Raises ClusterError.
         """
         plan = Plan(number)
         believe_table = True
@@ -156,9 +149,9 @@ class RepairPlanner:
                 yield DeletedInputs(topic, next_offset, earliest - 1)
 
     def _lost_decisions(self, number: int, recovered: Recovered, group_offsets: tuple[int, ...]) -> str | None:
-        """Check the group's offsets for lost decisions, because a wrong table may not show them.
+        """Return an error message if the group's offsets are ahead of the decisions, which a bad table can hide.
 
-        Only offsets of an old version need this. Others name the checkpoint before them, and a start checks that.
+        Only legacy offsets need this. Current ones carry a checkpoint in their metadata, which recovery checks.
         """
         offsets = zip(self._facts.input_topics, recovered.state.next_offsets, group_offsets, strict=True)
         for topic, decided, committed in offsets:
@@ -170,14 +163,12 @@ class RepairPlanner:
                 )
         return None
 
-    # ---- the records of a plan ------------------------------------------------------------------------------------
-
     def transactions(self, plan: Plan, history: PartitionHistory, now_ms: int, sink: Sink) -> Iterator[list[int]]:
-        """Write the plan into `sink`. At the end of each transaction this yields the next offsets of the inputs.
+        """Write the plan to `sink`, yielding the next input offsets wherever the caller must commit.
 
-        After a crash at any point, a start can read the log or refuses as before. For that, the table comes first,
-        without a checkpoint until it is complete. The gap comes last, with its decisions and the table's checkpoint in
-        one transaction.
+        The order ensures that a crash leaves the log either usable or rejected as before. The table goes first, and has
+        no checkpoint until it is complete. The gaps go last, with their decisions and the table's checkpoint in one
+        transaction.
         """
         assert plan.recovered is not None
         state = plan.recovered.state
@@ -203,24 +194,12 @@ class RepairPlanner:
         yield list(task.next_offsets)
 
     def _other_keys(self, history: PartitionHistory, rewrite: TableRewrite) -> list[bytes]:
-        """Keys in the table that the repair does not write."""
+        """Return the keys in the existing table that the rebuilt one does not have."""
         topic = self._facts.table_topic
         bounds = history.bounds(topic)
         keys = {record.key or b"" for record in history.read(topic, bounds.earliest, bounds.high_watermark)}
         keys -= {call_id.encode() for call_id in rewrite.records}
         return sorted(keys - {CHECKPOINT_KEY})
-
-
-# ---- a repair on a cluster --------------------------------------------------------------------------------------
-# No processor can decide during a repair:
-#
-# 1. If the group has members, the repair refuses. It first waits for killed ones to expire.
-# 2. The repair joins the group with a slot of its own, and must get every partition.
-# 3. A processor that starts meanwhile waits until the repair has left the group. One that lost its partitions during a
-#    pause cannot commit, because its transactions carry the group's generation.
-# 4. A second repair takes over the transactional id, which fences the first.
-#
-# The state from before step 2 may be old, so the plan is made again after it.
 
 
 SLOT = "repair"
@@ -231,7 +210,7 @@ Notify = Callable[[str], None]
 
 
 def numbers_of(facts: TopicFacts, partition: int | None) -> Iterable[int]:
-    """The given partition, or all. Raises UsageError if it does not exist."""
+    """Return `[partition]`, or all partitions for None. Raises UsageError if it is out of range."""
     count = facts.partition_count
     if partition is not None and not 0 <= partition < count:
         raise UsageError(f"there is no partition {partition}: they are 0 to {count - 1}")
@@ -241,7 +220,17 @@ def numbers_of(facts: TopicFacts, partition: int | None) -> Iterable[int]:
 
 
 class Repairer:
-    """Plans and runs repairs on a cluster. Raises UsageError if topics are missing, or ClusterError."""
+    """Plans and applies repairs on Kafka. Raises UsageError if topics are missing, or ClusterError.
+
+    No processor can write during a repair:
+
+    1. The consumer group must be empty. The repair first waits for dead members to time out.
+    2. The repair joins under its own static member id, and must be assigned every partition. Only then does it build
+       the plans that it applies, since earlier ones may be stale.
+    3. A processor that starts meanwhile waits until the repair leaves. One that lost its partitions while paused cannot
+       commit, because its transactions carry an old group generation.
+    4. A second repair takes over the transactional id, which fences the first.
+    """
 
     def __init__(self, settings: Settings, bootstrap: str) -> None:
         self._settings = settings
@@ -250,12 +239,12 @@ class Repairer:
         self._facts: TopicFacts = topic_facts(self._admin, reader_config(settings, bootstrap), settings.topic_prefix)
         self._group = f"{settings.topic_prefix}processor"
         lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
-        # A repair does not change a partition's rules. Only a processor does.
+        # Use the lowest rules version, because only a processor may upgrade a partition's rules.
         configured = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
         self._planner = RepairPlanner(self._facts, configured, event_decoders(lookup), OutputDecoder(lookup))
 
     def plans(self, partition: int | None = None) -> list[Plan]:
-        """The plans for every partition, or for one. This writes nothing."""
+        """Plan the repair of one partition, or all of them, without writing anything."""
         numbers = numbers_of(self._facts, partition)
         committed = self._committed_offsets(numbers)
         return [self._plan(number, committed) for number in numbers]
@@ -267,18 +256,17 @@ class Repairer:
         return KafkaHistory(number, self._admin, reader_config(self._settings, self._bootstrap))
 
     def _committed_offsets(self, numbers: Iterable[int]) -> list[TopicPartition]:
-        describe_group(self._admin, self._group)  # names a missing ACL, where a consumer would only time out
+        # Fails with a clear error if an ACL is missing, whereas the consumer would just time out.
+        describe_group(self._admin, self._group)
         places = [TopicPartition(topic, number) for number in numbers for topic in self._facts.input_topics]
         # Wait for stable offsets, because the transaction of a dead process may still commit some.
         return committed_offsets(group_offsets_config(self._settings, self._bootstrap, stable=True), places)
 
-    # ---- the repair -----------------------------------------------------------------------------------------------
-
     def repair(self, partition: int | None, notify: Notify) -> list[Plan]:
-        """Repair the partitions and return the plans. If one cannot be repaired, nothing is written.
+        """Repair one partition, or all of them, and return the plans.
 
-        Raises UsageError if processors run, FencedError if one joins meanwhile or another repair runs, LogError if one
-        of the partitions cannot be repaired.
+        Raises LogError, before writing anything, if any of them cannot be repaired. Raises UsageError if a processor is
+        running, and FencedError if one joins meanwhile or another repair starts.
         """
         refuse_missing_rights(self._admin, "repair", self._settings.topic_prefix)
         self._wait_until_empty(notify)
@@ -296,8 +284,7 @@ class Repairer:
             close_member(consumer)
 
     def _wait_until_empty(self, notify: Notify) -> None:
-        """Wait for old members. A processor that ended without leaving, for example after a refusal, stays a member
-        until its session timeout."""
+        """Wait up to one session timeout, which is how long a crashed processor remains a member."""
         deadline = time.monotonic() + self._settings.session_timeout_ms / 1000 + _ASK_EVERY_S
         has_notified = False
         while members := describe_group(self._admin, self._group).members:
@@ -310,9 +297,10 @@ class Repairer:
             time.sleep(_ASK_EVERY_S)
 
     def _join(self, consumer: Consumer) -> Any:
-        """Become the only member of the group, without fetching. Returns the membership, with its generation.
+        """Join as the group's only member, without fetching, and return the group metadata.
 
-        The consumer may later join again by itself, beside a processor. Only this generation had every partition.
+        The metadata is captured at the first assignment. The consumer may later rejoin alongside a processor, so only
+        that generation is known to own every partition.
         """
         seats: list[tuple[int, Any]] = []
 
@@ -332,7 +320,7 @@ class Repairer:
         return membership
 
     def _write(self, membership: Any, plans: list[Plan]) -> None:
-        """Carry out the plans in Kafka transactions, which also move the offsets of the processors' group."""
+        """Apply the plans in Kafka transactions, which also commit the processor group's offsets."""
         config = processor_producer_config(self._settings, self._bootstrap, SLOT)
         transactions = Transactions(partial(open_client, Producer), config, self._settings.transaction_timeout_ms)
         transactions.start()

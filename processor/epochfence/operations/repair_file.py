@@ -1,5 +1,7 @@
-"""Repairs a log in a file. It makes the same plans as on a cluster, and carries them out in one transaction with the
-processor's lock."""
+"""`epochfence repair` for a SQLite log: rebuild a faulty epoch table, or skip deleted inputs.
+
+The plans are the same as for Kafka (repair.py). They are applied in one transaction, under the processor's lock.
+"""
 
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -21,16 +23,13 @@ _NO_GROUP = (0,) * len(INPUT_TOPICS)
 
 
 class FileRepairer:
-    """Plans and makes the repair of a log in a file.
-
-    Raises UsageError if there is no log at `path`, and LogError if it cannot be opened.
-    """
+    """Plans and applies repairs. Raises UsageError if `path` has no log, or LogError if it cannot be opened."""
 
     def __init__(self, settings: Settings, path: Path) -> None:
         self._path = path
         self._prefix = settings.topic_prefix
         lookup = FileSchemaLookup(path)
-        # As on a cluster, a repair does not change a partition's rules.
+        # Use the lowest rules version, because only a processor may upgrade a partition's rules.
         configured = Parameters(settings.retention_ms, settings.max_body_bytes, rules_version=1)
         self._decoder = OutputDecoder(lookup)
         with LogFile(path, prefix=self._prefix) as log:
@@ -38,7 +37,7 @@ class FileRepairer:
         self._planner = RepairPlanner(self._facts, configured, event_decoders(lookup), self._decoder)
 
     def plans(self, partition: int | None = None) -> list[Plan]:
-        """Plan the repair of one partition, or of each. This writes nothing."""
+        """Plan the repair of one partition, or all of them, without writing anything."""
         with LogFile(self._path, prefix=self._prefix) as log:
             return self._plans(log, partition)
 
@@ -47,9 +46,9 @@ class FileRepairer:
         return [self._planner.plan(number, FileHistory(number, log), _NO_GROUP) for number in numbers]
 
     def repair(self, partition: int | None, notify: Callable[[str], None]) -> list[Plan]:
-        """Repair one partition or all, and return the plans that were made.
+        """Repair one partition, or all of them, and return the plans.
 
-        Raises UsageError if a processor runs, and LogError if a partition cannot be repaired. Nothing is written then.
+        Writes nothing if a processor is running (UsageError) or any partition cannot be repaired (LogError).
         """
         lock = ProcessorLock.take(self._path)
         if lock is None:
@@ -78,7 +77,7 @@ class FileRepairer:
 
 
 class _RepairSink:
-    """Collects the decisions and table records of one step of a repair, until `write` stores them."""
+    """Buffers the decisions and table records of one repair step until `flush`."""
 
     def __init__(self, log: LogFile, decoder: OutputDecoder) -> None:
         self._log = log
@@ -87,16 +86,15 @@ class _RepairSink:
         self._table: dict[bytes, bytes | None] = {}
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
-        """Add a record of `decisions`."""
         self._decisions.append((key, value))
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
-        """Set a record of the table. None deletes it."""
+        """Buffer a table record. A value of None deletes the key."""
         self._table.pop(key, None)
         self._table[key] = value
 
     def write(self, number: int) -> None:
-        """Write everything into the open transaction."""
+        """Write the buffered records in the caller's open transaction."""
         now_ms = wall_clock_ms()
         end = self._log.end("decisions", number)
         rows: Iterable[Row] = [(end + i, now_ms, *pair) for i, pair in enumerate(self._decisions)]

@@ -1,4 +1,8 @@
-"""`epochfence resolve` closes one call, or all chosen calls, in the way that an operator says."""
+"""`epochfence resolve`: apply an operator's decision to one or many escalated calls.
+
+A call is escalated when its effect, such as a booking, could not be undone automatically. The operator can retry the
+undo (UNDO_AGAIN), confirm that they undid it by hand (DONE), or accept the effect (KEEP).
+"""
 
 import asyncio
 import getpass
@@ -23,13 +27,13 @@ _CLOSED_AT_ONCE = 100
 _MIN_SILENCE_MS = 10_000
 _MAX_SILENCE_MS = 60_000
 _SILENCE_PER_CALL_MS = 100
-"""An agent prepares the undos of a redrive side by side, so with many calls even the first answer comes later."""
+"""An agent prepares retried undos concurrently, so a larger batch delays even the first result."""
 
 OnDecision = Callable[[CommittedDecision], None]
 
 
 class Resolution(Enum):
-    """The way in which an operator closes a call. The value is the state of a call right after it."""
+    """How an operator resolves a call. Each value is the call's state immediately afterwards."""
 
     UNDO_AGAIN = State.BEING_UNDONE
     DONE = State.UNDONE
@@ -37,33 +41,32 @@ class Resolution(Enum):
 
     @property
     def goal(self) -> State:
-        """The state in which the call is closed."""
         if self is Resolution.KEEP:
             return State.KEPT
         return State.UNDONE
 
     def is_recorded_by(self, decision: Decision) -> bool:
-        """Whether the last decision of `Resolver.resolve` has done what the operator asked for."""
+        """Return whether the decision returned by `Resolver.resolve` did what the operator requested."""
         if self is Resolution.UNDO_AGAIN:
             return is_what_was_wanted(decision, done=False)
         return state_after(decision) is self.goal
 
 
 class ResolvedCalls(NamedTuple):
-    """The numbers after many calls were resolved."""
+    """Call counts from `Resolver.resolve_all`."""
 
     chosen: int
     closed: int
     flagged: int
-    """Calls that no command can resolve, because rules 1 have decided them."""
+    """Calls that cannot be resolved, because they were decided under the legacy rules version 1."""
     waiting: int
-    """Calls whose undo was sent, and has not succeeded."""
+    """Calls whose undo was dispatched but has not succeeded."""
     refusals: list[str]
     """The reason for each call that could not be resolved."""
 
 
 def user_name() -> str:
-    """The user's name for the log. In a container, the user id may have no name."""
+    """Return the user name to record in the log. Falls back to the uid, which may be unnamed in a container."""
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
     except (KeyError, OSError):
@@ -71,7 +74,7 @@ def user_name() -> str:
 
 
 def explain_overtaking(last: Decision) -> str:
-    """Why an operator's request has not had its effect. `last` is the last decision of `Resolver.resolve`."""
+    """Explain which concurrent change defeated the request, given the decision from `Resolver.resolve`."""
     if last.outcome is Outcome.OK and last.verdict is not Verdict.REJECT and not last.unsettled:
         return f"call {last.call_id!r} was closed meanwhile: it was {describe_closing(last)}"
     if last.orphaned_effect:
@@ -81,7 +84,7 @@ def explain_overtaking(last: Decision) -> str:
 
 
 def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
-    """Raise UsageError if the calls have several tools. Two agents may have a tool of this name."""
+    """Raise UsageError if `--tool` is ambiguous, as when two agents have a tool with the same name."""
     tools = sorted({record.tool for record in calls})
     if len(tools) > 1:
         named = ", ".join(tools[:_NAMED_TOOLS])
@@ -89,7 +92,7 @@ def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
 
 
 class Resolver:
-    """Resolves calls in one way. `on_decision` gets the decisions that an operator should see, as they come."""
+    """Applies one `Resolution` to calls, passing the resulting decisions to `on_decision` as they arrive."""
 
     def __init__(self, operator: Operator, resolution: Resolution, note: str, on_decision: OnDecision) -> None:
         self._operator = operator
@@ -98,11 +101,12 @@ class Resolver:
         self._on_decision = on_decision
 
     async def resolve(self, call_id: str) -> Decision:
-        """Resolve a call, or else the call that undoes it. Returns the last decision, and raises as `Operator`."""
+        """Resolve a call, or failing that its undo call, and return the final decision."""
         try:
             return await self._resolve_exactly(call_id)
         except (NothingToResolveError, NoSuchCallError) as error:
-            try:  # a succeeded call needs an operator if the call that undoes it does
+            # A successful call is rolled back by a separate undo call, which may be the one that was escalated.
+            try:
                 return await self._resolve_exactly(undo_id(call_id))
             except (NothingToResolveError, NoSuchCallError):
                 raise error from None
@@ -113,10 +117,10 @@ class Resolver:
         without_undo: Container[str] = (),
         on_progress: Callable[[int], None] = lambda handled: None,
     ) -> ResolvedCalls:
-        """Resolve these calls, and wait for their undos. An error of one call does not stop the others.
+        """Resolve the calls and wait for their undos. One call's error does not stop the others.
 
-        A call of a tool `without_undo` that no compensator has answered is escalated again. `on_progress` gets the
-        number of calls that are handled.
+        Calls to `tools_without_undo` are escalated again if no compensator responds. `on_progress` receives the number
+        of calls handled so far.
         """
         records = [record for record in calls if record.may_stand]
         handled = 0

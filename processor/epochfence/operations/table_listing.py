@@ -1,4 +1,7 @@
-"""`epochfence table` lists the records that fit its options, each with its outcome in plain words."""
+"""`epochfence table`: read and filter the epoch table, which holds the current record of every call.
+
+A successful call is rolled back by a separate *undo call*, so its displayed outcome depends on both records.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
@@ -11,18 +14,19 @@ from epochfence.protocol.vocabulary import Status
 from epochfence.settings import Settings
 
 Undos = Mapping[str, State]
-"""The states of the calls that undo succeeded calls, by their own ids."""
+"""The state of each undo call, keyed by the undo's own call id."""
 
 
 def may_stand(record: CallRecord) -> bool:
-    """Whether an effect of the call may still exist, even if it cannot be compensated again."""
+    """Return whether an aborted call's effect may still exist, including one that can no longer be undone."""
     return record.may_stand or record.has_flagged_effect
 
 
 def outcome_of(record: CallRecord, undos: Undos | None) -> State:
-    """The state of a call together with the call that undoes it.
+    """Return the call's state, taking its undo call into account.
 
-    A record does not show who has kept its call. But only a call that a fence has kept can have an undo call.
+    KEPT (aborted, but its effect was accepted) is treated like DONE. The record does not say whether a Fence or an
+    operator kept the call, but only the former can have an undo call.
     """
     own = state_of_record(record)
     if not undos or own not in (State.DONE, State.KEPT):
@@ -34,7 +38,7 @@ def outcome_of(record: CallRecord, undos: Undos | None) -> State:
 
 
 class TableFilter(NamedTuple):
-    """Conditions on a record. None and False allow every record."""
+    """Conditions that a record must all meet. None and False disable a condition."""
 
     status: Status | None = None
     outcome: State | None = None
@@ -42,7 +46,6 @@ class TableFilter(NamedTuple):
     standing: bool = False
 
     def fits(self, record: CallRecord, undos: Undos) -> bool:
-        """Whether the record meets all conditions."""
         return (
             self.status in (None, record.status)
             and (record.unsettled or not self.unsettled)
@@ -52,7 +55,7 @@ class TableFilter(NamedTuple):
 
 
 class TableListing:
-    """Reads the epoch table at an address. `notify` gets a line about a slow reading. Raises as `read_table`."""
+    """Reads the epoch table of the log at `address`. `notify` receives a message if reading is slow."""
 
     def __init__(self, settings: Settings, address: str, notify: Callable[[str], None]) -> None:
         self._settings = settings
@@ -60,9 +63,9 @@ class TableListing:
         self._notify = notify
 
     def survey(self) -> tuple[list[CallRecord], Undos]:
-        """The calls whose effect may still exist, and the undos.
+        """Return the calls whose effect may still exist, and the states of all undo calls.
 
-        This is a reading of its own, because only one partition fits into memory, and an undo may be in any partition.
+        This needs a separate pass: only one partition is held in memory at a time, and an undo can be in any of them.
         """
         partitions = self._read(lambda record: may_stand(record) or is_undo(record.call_id))
         records = [record for partition in partitions for record in partition.calls()]
@@ -70,13 +73,12 @@ class TableListing:
         return list(filter(may_stand, records)), undos
 
     def partitions(self, wanted: TableFilter, undos: Undos) -> Iterator[TablePartition]:
-        """The partitions, one after another, with the records that fit."""
+        """Yield the partitions one at a time, with only their matching records."""
         if wanted == TableFilter():
             return self._read(None)
         return self._read(lambda record: wanted.fits(record, undos))
 
     def call(self, call_id: str) -> tuple[CallInTable | None, Undos]:
-        """The record of one call, or None, and its undo if it has one."""
         call = read_call(self._settings, self._address, call_id, notify=self._notify)
         if call is None or state_of_record(call.record) not in (State.DONE, State.KEPT):
             return call, {}

@@ -1,4 +1,4 @@
-"""Writes the topics in the languages of other tools, for a cluster on which another team creates them."""
+"""Render the topic definitions for kafka-topics, Strimzi or Terraform, so that another team can create them."""
 
 import hashlib
 import json
@@ -18,7 +18,7 @@ _KUBERNETES_NAME = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9
 
 
 class WantedTopic(NamedTuple):
-    """A topic to create. `name` has the prefix."""
+    """A topic to create. `name` includes the topic prefix."""
 
     name: str
     doc: str
@@ -30,7 +30,10 @@ class WantedTopic(NamedTuple):
 def wanted_topics(
     settings: Settings, partitions: int, replication: int, *, outcomes: bool, decisions: bool = False
 ) -> list[WantedTopic]:
-    """The topics for these settings. Raises UsageError for a wrong setting or number."""
+    """Return the log's topics, plus the published ones selected by `outcomes` and `decisions`.
+
+    Raises UsageError for an invalid setting or replication factor.
+    """
     refuse_two_copies(replication)
     needs = TopicNeeds.of(settings)
     specs = list(load_topic_specs().values())
@@ -51,7 +54,7 @@ def wanted_topics(
 
 
 def as_kafka_topics(topics: Sequence[WantedTopic], bootstrap_servers: str, command_config: str | None) -> str:
-    """A shell script with one command for each topic."""
+    """Return a shell script with one `kafka-topics` command per topic."""
     program = ["kafka-topics", "--bootstrap-server", bootstrap_servers]
     if command_config:
         program += ["--command-config", command_config]
@@ -65,7 +68,7 @@ def as_kafka_topics(topics: Sequence[WantedTopic], bootstrap_servers: str, comma
 
 
 def as_strimzi_topics(topics: Sequence[WantedTopic], cluster: str) -> str:
-    """KafkaTopic resources for Strimzi's topic operator, in its API `v1` (Strimzi 0.49 and newer)."""
+    """Return YAML KafkaTopic resources in Strimzi's `v1` API (Strimzi 0.49 and newer)."""
     resources = [
         {
             "apiVersion": "kafka.strimzi.io/v1",
@@ -84,7 +87,7 @@ def as_strimzi_topics(topics: Sequence[WantedTopic], cluster: str) -> str:
 
 
 def _kubernetes_name(topic: str) -> str:
-    """Kafka allows more names than Kubernetes. A hash keeps the changed names of two prefixes apart."""
+    """Return a valid Kubernetes resource name. A sanitized name gets a hash suffix to stay unique."""
     if _KUBERNETES_NAME.fullmatch(topic):
         return topic
     plain = re.sub("[^a-z0-9]+", "-", topic.lower()).strip("-")
@@ -92,7 +95,7 @@ def _kubernetes_name(topic: str) -> str:
 
 
 def as_terraform(topics: Sequence[WantedTopic]) -> str:
-    """`kafka_topic` resources of the provider Mongey/kafka."""
+    """Return `kafka_topic` resources for the Mongey/kafka provider."""
     return "\n".join(map(_terraform_resource, topics))
 
 

@@ -1,10 +1,13 @@
-"""Sends an alert for each escalated call, at least once: by a line, a command or a webhook.
+"""`epochfence watch`: deliver an alert for each escalated call, at least once, to every receiver.
 
-A start alerts on all calls that need an operator at that moment, so nothing is lost while no watcher runs. A state file
-only prevents repetitions. A call enters it after all receivers have taken the call.
+A call is escalated when it needs an operator, and a `Story` is its summary. A receiver prints the alert, runs a command
+or calls a webhook.
 
-An *all-clear* says that a call has ended after its alert. A receiver of an earlier release would take it for an alert,
-so it is only sent on request. The state file remembers the alerts that still lack their all-clear.
+On startup, all currently escalated calls are alerted, so nothing is lost while no watcher runs. The optional state file
+suppresses duplicates of the alerts that all receivers have accepted.
+
+An *all-clear* reports that an alerted call has been closed. It is opt-in, because older receivers would mistake it for
+an alert. The state file also tracks the alerts that still await their all-clear.
 """
 
 import json
@@ -25,13 +28,13 @@ from epochfence.system.files import replace_file
 _RETRY_FIRST_S = 1.0
 _RETRY_MAX_S = 60.0
 _NO_CALL = "\0"
-"""Begins the name of an alert about a sender, which has no all-clear. No call_id begins with it."""
+"""Prefixes the pseudo call id of a rejected-input alert, which gets no all-clear. No real id starts with NUL."""
 _FAILURES_IN_A_ROW = 3
-"""After this many a receiver counts as away, and the other calls wait for its next turn."""
+"""After this many, the receiver is presumed down, and its remaining alerts wait for the next round."""
 
 
 class _Alarm(NamedTuple):
-    """Names an alert. A call that needs an operator again has a new alert, with a later time."""
+    """Identifies an alert. `incarnation` distinguishes reuses of a call id, and `since_ms` repeated escalations."""
 
     incarnation: int | None
     since_ms: int
@@ -62,13 +65,13 @@ class _AlarmState(NamedTuple):
     """The content of the state file."""
 
     told: set[_Alarm]
-    """The present alerts that all receivers have taken."""
+    """Active alerts that all receivers have accepted."""
     uncleared: set[_Alarm]
-    """The alerts that a receiver has taken without their all-clear."""
+    """Alerts for which at least one receiver is still owed an all-clear."""
 
 
 class _ReceiverQueue:
-    """The alerts that one receiver has taken, and its backoff after a failure."""
+    """The delivery and backoff state of one receiver."""
 
     def __init__(self, receiver: Receiver, memory: _AlarmState) -> None:
         self.receiver = receiver
@@ -76,12 +79,12 @@ class _ReceiverQueue:
         known = memory.told | memory.uncleared
         self.uncleared = {alarm.call: alarm for alarm in known if not alarm.call_id.startswith(_NO_CALL)}
         self.failed: dict[_Alarm, float] = {}
-        """When each message was last refused. It is tried after the others, so that it cannot hold them up."""
+        """When each message last failed. Failed messages are retried last, so that they cannot block the others."""
         self.failed_rounds = 0
         self.next_at_s = 0.0
 
     def due(self, waiting: Mapping[_Alarm, AlarmSubject], ended: Mapping[_Alarm, Story]) -> dict[_Alarm, AlarmSubject]:
-        """The messages that the receiver has not taken. All-clears come first, because a later call may have the id."""
+        """Return the undelivered messages. All-clears go first, because a new alert may reuse the call id."""
         all_clears = {alarm: ended[alarm] for alarm in self.uncleared.values() if alarm in ended}
         return all_clears | {alarm: story for alarm, story in waiting.items() if alarm not in self.told}
 
@@ -96,10 +99,9 @@ class _ReceiverQueue:
 
 
 class Alarms:
-    """Gives each waiting call to each receiver. `notify` gets a line about a receiver that fails.
+    """Delivers alerts, and optionally all-clears, to all receivers. Delivery problems are reported to `notify`.
 
-    With `all_clear`, a receiver gets the call again when it has ended. Raises UsageError if the state file cannot be
-    read or written.
+    Raises UsageError if the state file cannot be read or written.
     """
 
     def __init__(
@@ -124,11 +126,15 @@ class Alarms:
         self._queues = [_ReceiverQueue(receiver, self._saved) for receiver in receivers]
         self._ended: dict[_Alarm, Story] = {}
         self._seen_open: set[_Alarm] = set()
-        """Earlier alerts whose calls were being undone again at the last look. Only an OK can end them."""
-        self._save(self._saved)  # a file that cannot be written is refused before the first alert
+        """Inactive alerts whose undo was being retried when last checked. Skipped until a new decision arrives."""
+        # Fail before sending any alert if the file is not writable.
+        self._save(self._saved)
 
     def tell(self, log_options: str = "", stopping: Callable[[], bool] = lambda: False) -> int:
-        """Read the new decisions, and tell the calls that are due. Returns the number of calls that are not told."""
+        """Read new decisions and send the pending messages. Return how many remain undelivered.
+
+        `log_options` holds the CLI options that select this log, for the commands suggested in alerts.
+        """
         self._waiting.refresh(self._look_again_at)
         waiting: dict[_Alarm, AlarmSubject] = {_Alarm.of(story): story for story in self._waiting.stories}
         if self._rejections is not None:
@@ -152,11 +158,11 @@ class Alarms:
         return {alarm for queue in self._queues for alarm in queue.uncleared.values()}
 
     def _look_again_at(self, call_id: str) -> None:
-        """A call or its undo has a new decision, so its alerts may have ended."""
+        """Handle a new decision on a call or its undo, which may have closed the call."""
         self._seen_open -= {alarm for alarm in self._seen_open if call_id in (alarm.call_id, undo_id(alarm.call_id))}
 
     def _find_ended(self, waiting: Mapping[_Alarm, AlarmSubject]) -> None:
-        """Read what has become of the calls that had an alert and do not wait any more."""
+        """Find out which alerted calls that are no longer escalated have been closed."""
         still_waiting = {alarm.call for alarm in waiting}
         left = {alarm for alarm in self._uncleared() if alarm.call not in still_waiting}
         self._ended = {alarm: story for alarm, story in self._ended.items() if alarm in left}
@@ -176,13 +182,12 @@ class Alarms:
                 self._ended[alarm] = story
 
     def _drop(self, alarm: _Alarm) -> None:
-        """Forget an alert whose call is no longer in the log, and say so."""
         self._notify(f"call {alarm.call_id!r} gets no all-clear: its decisions are not in the log any more")
         for queue in self._queues:
             queue.uncleared.pop(alarm.call, None)
 
     def _give(self, queue: _ReceiverQueue, due: Mapping[_Alarm, AlarmSubject], stopping: Callable[[], bool]) -> None:
-        """Give the due messages to one receiver. After a failure, its pause until the next turn doubles."""
+        """Send the pending messages to one receiver, backing off exponentially after a failed round."""
         queue.failed = {alarm: at_s for alarm, at_s in queue.failed.items() if alarm in due}
         in_a_row = 0
         taken = 0
@@ -224,7 +229,7 @@ def _as_json(memory: _AlarmState) -> dict[str, list[str]]:
 
 
 def _read(path: Path) -> _AlarmState:
-    """The content of the state file. A missing file is empty. Raises UsageError for any other content."""
+    """Load the state file, treating a missing one as empty. Raises UsageError if it is unreadable or invalid."""
     if path.exists() and not path.is_file():
         raise UsageError(f"{path} is no plain file: name another one with --state")
     try:

@@ -1,4 +1,7 @@
-"""Follows the inputs of misconfigured senders for `watch`. Each kind raises one alert an hour while it goes on."""
+"""Alerts of `epochfence watch` for events that the processor rejected, which point to a misconfigured sender.
+
+Rejections are grouped by kind. Each kind raises one alert per hour for as long as it keeps occurring.
+"""
 
 import time
 from dataclasses import dataclass
@@ -20,7 +23,7 @@ _LOOK_EVERY_S = 3.0
 
 @dataclass
 class RejectionAlarm:
-    """Has the fields of a `Story` that a receiver of alerts uses."""
+    """An alert for one kind of rejection. Mimics a call summary (`Story`), so receivers can treat both alike."""
 
     group: RejectionGroup
     log_options: str = ""
@@ -39,7 +42,7 @@ class RejectionAlarm:
 
     @property
     def call_id(self) -> str:
-        """One of the calls, if any is known."""
+        """The id of one affected call, or "" if none is known."""
         return next(reversed(self.group.call_ids), "")
 
     @property
@@ -49,14 +52,13 @@ class RejectionAlarm:
 
     @property
     def command(self) -> str:
-        """The command that lists the calls."""
         return f"epochfence audit rejected {self.log_options}".strip()
 
     def __str__(self) -> str:
         return f"Inputs are rejected. {self.cause} To list the calls: {self.command}"
 
     def to_json(self) -> dict[str, Any]:
-        """The alert as JSON data. It has all fields of a call's alert, which was the only kind up to 0.4.0."""
+        """Include every field of a call alert, the only format that receivers written up to 0.4.0 know."""
         at_ms = self.group.newest.timestamp_ms
         state = {"outcome": str(State.NEEDS_A_PERSON), "opened_at_ms": at_ms, "changed_at_ms": at_ms}
         shared = {name: getattr(self, name) for name in ("call_id", "tool", "conversation", "cause", "command")}
@@ -64,7 +66,7 @@ class RejectionAlarm:
 
 
 class RejectionWatch:
-    """For the thread of its archive. A start looks at the newest offsets of each partition."""
+    """Tails the log for rejections, starting near its end. Use it only from the thread that owns `log`."""
 
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
@@ -73,7 +75,7 @@ class RejectionWatch:
         self._next_look_s = 0.0
 
     def refresh(self) -> list[RejectionAlarm]:
-        """Read on if that is due. Returns an alert for each kind of the last day. Raises ClusterError."""
+        """Poll the log if due, and return an alert for each kind seen in the last day. Raises ClusterError."""
         if time.monotonic() >= self._next_look_s:
             self._read_on()
             self._next_look_s = time.monotonic() + _LOOK_EVERY_S

@@ -1,4 +1,8 @@
-"""The ways by which an alert leaves the program: a shell command and a webhook."""
+"""Alert receivers for `epochfence watch`: a shell command and a webhook.
+
+An alert is about either a call that needs an operator (its summary is a `Story`) or rejected input events. An all-clear
+follows when an alerted call is closed.
+"""
 
 import json
 import os
@@ -18,19 +22,17 @@ from epochfence.stories import Story
 from epochfence.text.printable import printable
 
 RECEIVER_S = 30.0
-"""The longest time for a command or a webhook."""
 
 AlarmSubject = Story | RejectionAlarm
 Receiver = Callable[[AlarmSubject], None]
-"""A function that passes a story on to its destination. It raises NotTakenError if that fails."""
+"""Delivers one alert, or raises NotTakenError."""
 
 
 class NotTakenError(EpochfenceError):
-    """A receiver has not taken an alert. The message has no address, because a webhook's address is its password."""
+    """An alert could not be delivered. The message omits the webhook's URL, which is a secret."""
 
 
 def alarm_type(story: AlarmSubject) -> str:
-    """`attention` for a call, `all_clear` for a call that has ended since its alert, or `rejected_inputs`."""
     if isinstance(story, RejectionAlarm):
         return "rejected_inputs"
     if story.state.is_open:
@@ -39,22 +41,21 @@ def alarm_type(story: AlarmSubject) -> str:
 
 
 def alarm_text(story: AlarmSubject) -> str:
-    """The alert or the all-clear in one line."""
     if alarm_type(story) != "all_clear":
         return str(story)
     return f"All clear. {story}"
 
 
 def alarm_json(story: AlarmSubject) -> bytes:
-    """The alert or the all-clear as a line of JSON. It has no arguments and no answer."""
-    # Chat programs show `text`, and take <…> in it for a mention or a link.
+    """Encode the alert as one line of JSON, without the call's arguments or result."""
+    # Escape "<", because chat apps display `text` and interpret <...> as a mention or link.
     fields = {"type": alarm_type(story), "text": alarm_text(story).replace("<", "&lt;"), **story.to_json()}
     fields["dedup_key"] = story.dedup_key
     return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
 
 
 class Command:
-    """Runs a shell command. Senders' texts reach it only as input and as variables, never as a part of the command."""
+    """Runs a shell command per alert. Alert data goes only to stdin and the environment, to prevent injection."""
 
     def __init__(self, command: str) -> None:
         if not command.strip():
@@ -62,7 +63,6 @@ class Command:
         self._command = command
 
     def __call__(self, story: AlarmSubject) -> None:
-        """Run the command for a call. Raises NotTakenError unless it ends with 0 in time."""
         texts = {
             "TYPE": alarm_type(story),
             "ID": story.call_id,
@@ -92,14 +92,14 @@ class Command:
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """The library would follow with a GET, and the alert would be lost."""
+    """Treats redirects as errors. urllib would follow them with a GET, which drops the alert."""
 
     def redirect_request(self, *_: Any, **__: Any) -> None:
         return None
 
 
 class Webhook:
-    """Posts the alert as JSON. A status from 200 to 299 means that it is taken."""
+    """POSTs each alert as JSON. Any 2xx response counts as delivered."""
 
     def __init__(self, url: str) -> None:
         try:
@@ -113,7 +113,6 @@ class Webhook:
         self._opener = urllib.request.build_opener(_NoRedirect)
 
     def __call__(self, story: AlarmSubject) -> None:
-        """Post a call. Raises NotTakenError."""
         headers = {"Content-Type": "application/json", "User-Agent": "epochfence"}
         try:
             self._opener.open(urllib.request.Request(self._url, alarm_json(story), headers), timeout=RECEIVER_S).close()

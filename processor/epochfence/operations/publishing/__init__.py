@@ -1,5 +1,7 @@
-"""`epochfence publish`: writes outcomes and decisions to topics for any Kafka tool. See docs/guides/publish.md.
+"""`epochfence publish`: copy the log into topics that any Kafka consumer can read. See docs/guides/publish.md.
 
-For outcomes, `publisher` has the loop, `store` the file in which it remembers calls, and `records` the two formats. For
-decisions these are `decision_publisher`, `decision_positions` and `decision_records`.
+- `outcomes` gets a record whenever a call's outcome changes, say when a booking is undone. `publisher` has the loop,
+  `store` its state file, and `records` the encoding.
+- `published-decisions` gets a record for each processor decision. The counterparts are `decision_publisher`,
+  `decision_positions` and `decision_records`.
 """

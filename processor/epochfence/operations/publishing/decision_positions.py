@@ -1,9 +1,10 @@
-"""Says where the publisher of decisions continues.
+"""Track where the decision publisher resumes after a restart.
 
-The published topic is the authority. A header of each record names the decision's place, and a partition has no gaps,
-so a start continues after its last record. A small file adds what the topic cannot show: the ledger traffic that was
-skipped since, and the position of a partition whose records have all expired. So a lost or stale file can cause
-repeats, but no gap.
+The published topic is authoritative. Each record has a header with its decision's source offset and `seq` (sequence
+number in the partition), and is written without gaps, so the publisher resumes after the last record.
+
+A small state file adds what the topic cannot show: internal (ledger) decisions skipped since that record, and the
+position of a partition whose records have all expired. A lost or stale file can cause duplicates, but never a gap.
 """
 
 from pathlib import Path
@@ -24,14 +25,14 @@ POSITION_HEADER = "epochfence.position"
 
 
 class TopicIds(NamedTuple):
-    """Kafka's ids of `decisions` and of the published topic. A position is valid only for one such pair."""
+    """The Kafka topic ids of `decisions` and the published topic. Positions are only valid for one such pair."""
 
     source: str
     target: str
 
 
 class Position(NamedTuple):
-    """The newest decision of a partition that is published or skipped. It counts, so a reader can begin at it."""
+    """A partition's newest published or skipped decision. It is known to be committed, so reading can start there."""
 
     seq: int
     offset: int
@@ -40,12 +41,11 @@ class Position(NamedTuple):
 
 
 def position_header(ids: TopicIds, seq: int, offset: int) -> list[tuple[str, Any]]:
-    """The headers of the record for the decision with this seq and offset."""
     return [(POSITION_HEADER, f"{ids.source} {ids.target} {seq} {offset}")]
 
 
 def parse_position_header(message: Message) -> tuple[TopicIds, Position] | None:
-    """What the header of a published record says. None for a record of another writer."""
+    """Parse a record's position header. Return None if another producer wrote the record."""
     headers: dict[str, Any] = dict(message.headers() or ())
     try:
         source, target, seq, offset = (headers.get(POSITION_HEADER) or b"").decode().split(" ")
@@ -55,10 +55,10 @@ def parse_position_header(message: Message) -> tuple[TopicIds, Position] | None:
 
 
 def choose_position(in_topic: Position | None, in_file: Position | None, *, was_written: bool) -> Position | None:
-    """The position after which a partition continues, or None for the beginning of the log.
+    """Return the position to resume after, or None to start from the beginning of the log.
 
-    `was_written` says whether the published partition has ever had a record. The file does not count if it names a
-    record that the topic has lost from its end, as a single broker can in a power failure.
+    `was_written` says whether the published partition has ever held a record. The file is ignored if it refers to a
+    record that the topic has lost from its tail, which a power failure on a single broker can cause.
     """
     if in_file is None:
         return in_topic
@@ -70,11 +70,11 @@ def choose_position(in_topic: Position | None, in_file: Position | None, *, was_
 
 
 _CONTENT = TypeAdapter(tuple[TopicIds, dict[int, Position], str])
-"""The last item is the topic prefix."""
+"""(topic ids, positions by partition, topic prefix)."""
 
 
 class PositionFile:
-    """The file of positions, which one process has at a time. Raises UsageError if it is in use or cannot be made."""
+    """The state file, locked to one process. Raises UsageError if it is in use or cannot be created."""
 
     def __init__(self, path: Path, prefix: str = "") -> None:
         self.path = path
@@ -89,11 +89,10 @@ class PositionFile:
             raise UsageError(f"another `epochfence publish` uses {path}: one is enough")
 
     def close(self) -> None:
-        """Let another process have the file."""
         self._lock.close()
 
     def load(self, ids: TopicIds) -> dict[int, Position]:
-        """The position of each partition. There are none if the file is missing, damaged, or for other topics."""
+        """Return the positions by partition, or {} if the file is missing, corrupt or for other topics."""
         try:
             stored_ids, positions, prefix = _CONTENT.validate_json(self.path.read_bytes())
         except FileNotFoundError:
@@ -107,7 +106,6 @@ class PositionFile:
         return positions if stored_ids == ids else {}
 
     def save(self, ids: TopicIds, positions: dict[int, Position]) -> None:
-        """Replace the content. Raises StoreError."""
         try:
             replace_file(self.path, _CONTENT.dump_json((ids, positions, self._prefix)).decode(), private=True)
         except OSError as error:

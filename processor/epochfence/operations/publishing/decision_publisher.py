@@ -1,13 +1,13 @@
-"""Copies the decisions that count, without ledger traffic, to the same partition of `published-decisions`.
+"""Copy the processor's decisions to the same partition of `published-decisions`.
 
-1. *Start.* Check the topic, and find each partition's position (decision_topics.py).
-2. *Read* from there, and pass the records through the seal.
-3. *Write* each decision whose seq is higher than the position's, and wait for the acknowledgements.
+1. Validate the target topic, and find where each partition resumes (decision_topics.py).
+2. Read from there, keeping only *sealed* decisions: those confirmed by the checkpoint that ends their transaction.
+3. Write each new decision, except internal ledger traffic, and wait for the acknowledgements.
 
-After an error of the cluster, or if one of the two topics was created again, it begins at step 1.
+After a cluster error, or if either topic was recreated, the caller restarts from step 1.
 
-It uses no transactions. A consumer with Java's defaults would read the aborted ones, and a late abort can remove a part
-of a later transaction (protocol, *The seal*).
+Kafka transactions are avoided on purpose. Java consumers read aborted records by default, and a delayed abort can
+remove part of a later transaction (see "The seal" in docs/protocol.md).
 """
 
 import time
@@ -50,7 +50,7 @@ _SAVE_EVERY_S = 2.0
 
 
 class DecisionPublisher:
-    """Raises UsageError for a wrong setup, LogError if decisions are missing, and ClusterError."""
+    """Publishes decisions. Raises UsageError for bad setup, LogError for missing decisions, or ClusterError."""
 
     def __init__(
         self,
@@ -83,16 +83,16 @@ class DecisionPublisher:
         self.state_path = path
 
     def run(self) -> None:
-        """Publish until it must stop, or without `follow` until the decisions from before the start are written."""
+        """Publish until stopped or, without `follow`, until the initial backlog is written."""
         start = self._first_start
         self._first_start = None
         try:
             self._copy(start or self._topics.find_start(self._file))
-        except AccessError as error:  # it had the ACLs at the start, so it waits for them
+        except AccessError as error:
+            # The ACLs were present at startup, so treat their loss as a retryable outage.
             raise ClusterError(str(error)) from None
 
     def _copy(self, start: Start) -> None:
-        """Steps 2 and 3."""
         source = self._topics.source
         ends = {partition: bounds.high_watermark for partition, bounds in start.bounds.items()}
         offsets = {partition: self._first_offset(start, partition) for partition in ends}
@@ -121,7 +121,7 @@ class DecisionPublisher:
                 sealed.refuse_cut_off(partition)
 
     def _first_offset(self, start: Start, partition: int) -> int:
-        """Where to read from. The seal needs no look back, because the decision at a position is known to count."""
+        """Return the offset to read from. No look-back is needed: a saved position is known to be sealed."""
         first, end = start.bounds[partition]
         position = start.positions.get(partition)
         if position is None:
@@ -136,7 +136,7 @@ class DecisionPublisher:
     def _write(
         self, sealed: list[CommittedRecord], start: Start, records: DecisionRecords, writer: GaplessWriter
     ) -> None:
-        """Step 3. It moves the positions of `start`, which are not saved after an error."""
+        """Publish new decisions and advance `state.positions`, which must not be saved if this raises."""
         written = 0
         for record in sealed:
             decision, partition, offset, _ = decision_of(self._topics.source, record, self._decoder)
@@ -155,7 +155,7 @@ class DecisionPublisher:
         self._status.written += written
 
     def _report_gap(self, start: Start, partition: int, first_seq: int, last_seq: int) -> None:
-        """Raise LogError for decisions that have left the log. A start without a file only warns, as for outcomes."""
+        """Raise LogError for deleted decisions, or only warn if the state file had no position for the partition."""
         gap = f"{self._topics.source}[{partition}]: seq {first_seq} to {last_seq} are archived or deleted"
         if partition in start.in_file:
             raise LogError(f"{gap}, and may not be published. To continue without them, delete {self._file.path}")

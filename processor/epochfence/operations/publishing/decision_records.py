@@ -1,7 +1,7 @@
-"""Writes a decision as a record of `published-decisions`. schemas/published/decision.avsc has the fields.
+"""Encode decisions for `published-decisions`, following schemas/published/decision.avsc.
 
-The record is flat, and each field has one type, because many sinks take nothing else. Every decision gets a record: one
-that is too large for the topic is truncated.
+Records are flat, with one type per field, because many sink connectors accept nothing else. Bodies (tool arguments and
+results) are optional. An oversized record is truncated rather than dropped.
 """
 
 import json
@@ -19,14 +19,14 @@ from epochfence.wire.data_files import published_decision_schema_text
 from epochfence.wire.schemas import ENUMS
 
 _TRUNCATED_CHARACTERS = 1_000
-"""More than a valid call_id has."""
+"""Longer than any valid call id, so those survive truncation."""
 _NO_BODIES = dict.fromkeys(("body_encoding", "arguments", "evidence", "payload"))
 _SYMBOLS: dict[str | None, str | None] = {None: None} | {one: one.value for enum in ENUMS.values() for one in enum}
-"""A plain string is encoded much faster than a member of an enum."""
+"""Plain strings serialize much faster than enum members."""
 
 
 class DecisionRecords:
-    """Makes records of at most `max_bytes`: JSON, or with a `schema_id` Avro in the framing of a schema registry."""
+    """Encodes records of at most `max_bytes` as JSON or, given a `schema_id`, as Confluent-framed Avro."""
 
     def __init__(self, max_bytes: int, schema_id: int | None = None, *, with_bodies: bool = False) -> None:
         self._max_bytes = max_bytes
@@ -35,7 +35,7 @@ class DecisionRecords:
         self._encode_avro = compile_encoder(json.loads(published_decision_schema_text()))
 
     def encode(self, decision: Decision, partition: int, offset: int) -> tuple[bytes, bytes]:
-        """The key and the value for the decision at this place of `decisions`."""
+        """Return (key, value). `partition` and `offset` locate the decision in the source topic."""
         fields = _fields(decision, partition, offset)
         if self._with_bodies:
             fields |= _bodies(decision)
@@ -52,12 +52,10 @@ class DecisionRecords:
 
 
 def is_avro(value: bytes) -> bool:
-    """Whether a published value is Avro, and not JSON."""
     return value.startswith(CONFLUENT_MAGIC)
 
 
 def _fields(decision: Decision, partition: int, offset: int) -> dict[str, Any]:
-    """All fields of a record without bodies."""
     at = decision.input
     dispatch = decision.dispatch
     return {
@@ -105,7 +103,7 @@ def _fields(decision: Decision, partition: int, offset: int) -> dict[str, Any]:
 
 
 def _bodies(decision: Decision) -> dict[str, Any]:
-    """The fields that differ in a record with bodies."""
+    """Return the fields to override when bodies are published, including the full event id."""
     dispatch = decision.dispatch
     bodies = {"payload": decision.payload}
     if dispatch is not None:
@@ -121,7 +119,7 @@ def _bodies(decision: Decision) -> dict[str, Any]:
 
 
 def _is_text(body: bytes) -> bool:
-    """Whether a body is UTF-8 without NUL, at which a sink for PostgreSQL would stop."""
+    """Return whether the body is UTF-8 and free of NUL, which would halt a PostgreSQL sink."""
     try:
         return "\0" not in body.decode()
     except UnicodeDecodeError:

@@ -1,4 +1,8 @@
-"""Checks the topic `published-decisions`, and finds the place at which the publisher continues."""
+"""Prepare a run of the decision publisher: validate `published-decisions` and find where to resume.
+
+The resume position comes from the header of each partition's last published record, and from the state file.
+decision_positions.py has the rules.
+"""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -32,21 +36,20 @@ _POLL_S = 0.1
 
 
 class Start(NamedTuple):
-    """The state of both topics at a start."""
+    """The state of both topics when a run starts. The publisher advances `positions` in place."""
 
     described_ids: list[str]
-    """The ids of both topics as the cluster gives them, even if the log began without ids."""
+    """The topics' actual ids. In `ids`, they are placeholders if the log was created without topic ids."""
     ids: TopicIds
     max_bytes: int
     bounds: dict[int, Bounds]
-    """Of `decisions`."""
     positions: dict[int, Position]
     in_file: frozenset[int]
-    """The partitions for which the file has a position."""
+    """The partitions that have a position in the state file."""
 
 
 class DecisionTopics:
-    """The topics `decisions` and `published-decisions` of one log. Its methods raise ClusterError in an outage."""
+    """A log's `decisions` and `published-decisions` topics. Methods raise ClusterError during an outage."""
 
     def __init__(
         self, settings: Settings, bootstrap: str, admin: AdminClient, stopping: Callable[[], bool], *, is_avro: bool
@@ -61,7 +64,7 @@ class DecisionTopics:
         self._reader_config = reader_config(settings, bootstrap)
 
     def find_start(self, file: PositionFile) -> Start:
-        """Create the published topic if it is missing. Raises UsageError if decisions must not be written to it."""
+        """Create the target topic if needed, and read the state. Raises UsageError if the topic is unsuitable."""
         prefix = self._settings.topic_prefix
         facts = topic_facts(self._admin, self._reader_config, prefix)
         provide_topic(self._admin, published_decisions_spec(), prefix, self._bootstrap, TopicNeeds.of(self._settings))
@@ -82,12 +85,13 @@ class DecisionTopics:
             ids=ids,
             max_bytes=record_limit(int(config.get(MESSAGE_LIMIT, 0)) or None),
             positions=self._find_positions(ids, in_file, facts.partition_count),
-            bounds=self._fetch_bounds(self.source, facts.partition_count),  # later, so no position is beyond them
+            # Fetched after the positions, so that no position can lie beyond the bounds.
+            bounds=self._fetch_bounds(self.source, facts.partition_count),
             in_file=frozenset(in_file),
         )
 
     def _fetch_target_config(self) -> dict[str, str]:
-        """The settings of the published topic, or none if the cluster refuses to show them. Silence is no refusal."""
+        """Return the target's config, or {} if the request is rejected. Raise if the cluster does not respond."""
         resource = ConfigResource(ResourceType.TOPIC, self.target)
         (answer,) = self._admin.describe_configs([resource], request_timeout=ANSWER_TIMEOUT_S).values()
         try:
@@ -131,12 +135,13 @@ class DecisionTopics:
         return found
 
     def _position_in(self, last: Message, ids: TopicIds) -> Position | None:
-        """The position that a partition's last record shows. Raises UsageError if no record may follow it."""
+        """Return the position in a record's header. Raises UsageError if it has another source log or format."""
         header = parse_position_header(last)
         if header is None:
             return None
         written_for, position = header
-        if written_for.target != ids.target:  # it was on its way when the topic was created again, or it is a copy
+        # The record was mirrored from elsewhere, or was in flight while the topic was recreated.
+        if written_for.target != ids.target:
             return None
         if written_for.source != ids.source:
             raise UsageError(
@@ -152,10 +157,11 @@ class DecisionTopics:
         return position
 
     def check_ids(self, start: Start) -> None:
-        """Raise ClusterError if a topic was deleted or created again since this start."""
+        """Raise ClusterError if either topic was deleted or recreated since `state` was fetched."""
         try:
             described = descriptions_of(self._admin, [self.source, self.target])
-        except UsageError as error:  # the next start creates the published topic, or reports the missing log
+        except UsageError as error:
+            # Make the publisher retry: it will recreate the target topic or report the missing log.
             raise ClusterError(f"{self.source} or {self.target} cannot be described: {error}") from None
         if [str(topic.topic_id) for topic in described] != start.described_ids:
             raise ClusterError(f"{self.source} or {self.target} was created again")

@@ -1,7 +1,7 @@
-"""Writes to a topic so that no record of a partition is stored after one that has failed.
+"""A producer that leaves no gaps: once a record fails, no later record of its partition is stored.
 
-`decision_publisher_config` in log/kafka/options.py has the reasons. After an error the writer is of no more use: the
-caller closes it, and looks at the topic to learn what has arrived.
+It relies on the settings explained in `decision_publisher_config` (log/kafka/options.py). After an error, close the
+writer and read the topic to find out which records arrived.
 """
 
 import time
@@ -18,13 +18,13 @@ from epochfence.operations.publishing.target import write_error
 from epochfence.settings import Settings
 
 _RECORD_OVERHEAD_BYTES = 160
-"""The room for a record's header, and for Kafka's own fields."""
+"""Allowance for the position header and Kafka's record framing."""
 _ACKNOWLEDGED_WITHIN_S = 30.0
 _FLUSH_STEP_S = 0.5
 
 
 class GaplessWriter:
-    """A producer for one thread. Its methods raise Stopped, and the errors of `write_error`."""
+    """Not thread-safe. Raises Stopped once `should_stop` is true, and ClusterError or UsageError if a write fails."""
 
     def __init__(
         self, settings: Settings, bootstrap: str, topic: str, max_bytes: int, stopping: Callable[[], bool]
@@ -36,14 +36,15 @@ class GaplessWriter:
         errors: list[KafkaError] = []
         self._errors = errors
 
-        def note_error(error: KafkaError, message: Message) -> None:  # no method, so the producer ends with the writer
+        # A bound method would form a reference cycle that keeps the producer alive.
+        def note_error(error: KafkaError, message: Message) -> None:
             errors.append(error)
 
         config = decision_publisher_config(settings, bootstrap, max_bytes)
         self._producer = open_client(Producer, config | {"on_delivery": note_error})
 
     def write(self, partition: int, key: bytes, value: bytes, headers: list[tuple[str, Any]]) -> None:
-        """Queue a record. If it does not fit into one batch with the earlier ones, flush those first."""
+        """Queue a record, flushing first if the queue would no longer fit in one batch."""
         size = len(key) + len(value) + _RECORD_OVERHEAD_BYTES
         if self._queued_bytes + size > self._max_bytes:
             self.flush()
@@ -54,7 +55,7 @@ class GaplessWriter:
         self._queued_bytes += size
 
     def flush(self) -> None:
-        """Wait until the cluster has acknowledged all records. An idle caller also calls this, to serve callbacks."""
+        """Wait for all acknowledgements. Call this when idle too, to serve librdkafka's callbacks."""
         deadline = time.monotonic() + _ACKNOWLEDGED_WITHIN_S
         while self._wait_for_reports() and not self._errors:
             if self._stopping():
@@ -66,16 +67,18 @@ class GaplessWriter:
         self._queued_bytes = 0
 
     def _wait_for_reports(self) -> int:
-        """Returns the number of records that still have no report."""
+        """Poll briefly, and return the number of records still awaiting a delivery report."""
         try:
             return self._producer.flush(_FLUSH_STEP_S)
-        except (KafkaException, SystemError) as error:  # a fatal error; SystemError if it collides with a report
-            with suppress(KafkaException, SystemError):  # the report of the failed record names the cause
+        except (KafkaException, SystemError) as error:
+            # A fatal producer error, which surfaces as SystemError if it coincides with a delivery callback. Flush
+            # again, because the failed record's delivery report has the underlying cause.
+            with suppress(KafkaException, SystemError):
                 self._producer.flush(_FLUSH_STEP_S)
             cause = error.__cause__ or error
             self._errors.append(cause.args[0] if isinstance(cause, KafkaException) else KafkaError(KafkaError._FATAL))
             return 0
 
     def close(self) -> None:
-        """Drop the records that are not sent."""
+        """Discard unsent records."""
         self._producer.purge()

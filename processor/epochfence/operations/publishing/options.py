@@ -1,4 +1,4 @@
-"""The choices of the user who starts a publisher."""
+"""The options of `epochfence publish`."""
 
 import hashlib
 from pathlib import Path
@@ -10,17 +10,18 @@ class PublisherOptions(NamedTuple):
 
     is_avro: bool = False
     with_answers: bool = False
+    """Include tool results in `outcomes`."""
     state: Path | None = None
-    """The store's file. None: a file in `state_folder` whose name follows from the topics."""
+    """The state file. Defaults to a file in `state_directory` that is named after the log."""
     state_folder: Path = Path()
     follow: bool = True
     metrics_address: str | None = ""
-    """Empty: off. None: the default address, if it is free."""
+    """An empty string disables metrics. None uses the default address if it is free."""
     outcomes: bool = True
     decisions: bool = False
     with_bodies: bool = False
+    """Include tool arguments and results in `published-decisions`."""
 
     def state_path(self, prefix: str, decisions_topic_id: str) -> Path:
-        """The store's file for this log."""
         name = f"{prefix}{hashlib.sha256(decisions_topic_id.encode()).hexdigest()[:12]}.db"
         return self.state or self.state_folder / name

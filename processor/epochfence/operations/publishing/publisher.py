@@ -1,13 +1,14 @@
-"""Reads sealed decisions, and writes a record to `outcomes` for each call that they change.
+"""The entry point of `epochfence publish`, and its publisher for the `outcomes` topic.
 
-1. *Read.* The store takes the decisions and the new positions in one transaction, and marks their calls as due.
-2. *Write* the present story of each due call, and wait for the acknowledgements.
-3. *Clear* the marks. After a crash before this step, the next start writes these calls again.
+`publish_topics` runs the outcome publisher, the decision publisher (decision_publisher.py), or both. The outcome
+publisher uses its SQLite store as an outbox:
 
-A start writes nothing until it has read all decisions that were there. So a call's record never goes back to an earlier
-outcome, even if the store was lost.
+1. Read committed decisions. In one transaction, update the calls' summaries, mark them as due and save the offsets.
+2. Write the current summary of each due call, and wait for the acknowledgements.
+3. Clear the marks. After a crash before this step, those calls are published again.
 
-`publish` runs this loop, that of decision_publisher.py, or both.
+Nothing is written until the backlog has been read, so a call never reverts to an older outcome, even if the store was
+lost.
 """
 
 import threading
@@ -68,17 +69,17 @@ _POLL_S = 0.1
 
 
 def publish(settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]) -> int:
-    """Like `publish_topics`, but returns the number of all records."""
+    """Run `publish_topics` and return the total number of records written."""
     return sum(publish_topics(settings, bootstrap, options, stopping).values())
 
 
 def publish_topics(
     settings: Settings, bootstrap: str, options: PublisherOptions, stopping: Callable[[], bool]
 ) -> dict[str, int]:
-    """Publish until `stopping` returns True, or without `follow` until all is written. Returns each topic's count.
+    """Publish until stopped or, without `follow`, until caught up. Return the record count by topic.
 
-    Raises UsageError for a wrong setup, LogError if decisions are missing, and ClusterError if the cluster does not
-    answer at the start. With `follow` it waits for a cluster that stops answering later.
+    Raises UsageError for bad setup, LogError if decisions are missing, and ClusterError if the cluster is unreachable.
+    With `follow`, outages after startup are retried instead.
     """
     if options.is_avro and settings.schema_registry_url is None:
         raise UsageError("--format avro needs the setting schema_registry_url")
@@ -102,7 +103,7 @@ def publish_topics(
     decisions = PublisherStatus(PUBLISHED_DECISIONS, "epochfence_publisher_decisions")
     statuses = [status for status, is_on in ((outcomes, options.outcomes), (decisions, options.decisions)) if is_on]
     with ExitStack() as stack, serving(statuses, settings, bootstrap, options.metrics_address), suppress(Stopped):
-        # Both are set up before either writes. Decisions come first, because they refuse a change of the format.
+        # Set up both before either writes. The decision publisher goes first, because it rejects a format change.
         if options.decisions:
             stop = decisions.with_heartbeat(is_over)
             of_decisions = DecisionPublisher(settings, bootstrap, options, stop, stack, status=decisions)
@@ -138,23 +139,22 @@ def _run_through_outages(
 
 
 class _EventHistory:
-    """Wraps a KafkaHistory. The wheel has that as compiled code, from which Python cannot inherit.
+    """A KafkaHistory that turns AccessError into a retryable ClusterError.
 
-    A missing permission makes the publisher wait, because its records would lack the labels.
+    Without access to the input events, outcome records would lack their labels, so the publisher must wait. This is a
+    wrapper because KafkaHistory is compiled in the wheel and cannot be subclassed.
     """
 
     def __init__(self, history: KafkaHistory) -> None:
         self._history = history
 
     def bounds(self, topic: str) -> Bounds:
-        """The first offset of a topic, and the offset after its last record."""
         try:
             return self._history.bounds(topic)
         except AccessError as error:
             raise ClusterError(str(error)) from None
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """The records from offset `start` to before `end`."""
         try:
             yield from self._history.read(topic, start, end)
         except AccessError as error:
@@ -162,7 +162,7 @@ class _EventHistory:
 
 
 class _InputArchive:
-    """An Archive with one consumer for each topic. A new one for each batch would connect several times a second."""
+    """An `Archive` (a readable log) that reuses one consumer per topic, instead of reconnecting for every batch."""
 
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, stop: Callable[[], bool]) -> None:
         self._admin = admin
@@ -175,11 +175,9 @@ class _InputArchive:
         self.lookup = TopicSchemaLookup(settings, bootstrap, admin)
 
     def partition(self, number: int) -> PartitionHistory:
-        """The committed records of one partition."""
         return _EventHistory(KafkaHistory(number, self._admin, self._config, self._stop, readers=self._readers))
 
     def close(self) -> None:
-        """Close the consumers."""
         for reader in self._readers.values():
             reader.consumer.close()
 
@@ -224,7 +222,7 @@ class _Publisher:
         self.state_path = path
 
     def run(self) -> None:
-        """Read from the stored positions, and write."""
+        """Resume from the saved positions, and publish until stopped or, without `follow`, caught up."""
         topic = self._archive.facts.decisions_topic
         decoder = OutputDecoder(self._archive.lookup)
         bounds = {number: self._archive.partition(number).bounds(topic) for number in self._archive.partitions}
@@ -261,6 +259,7 @@ class _Publisher:
     def _with_events(
         self, records: list[CommittedRecord], decoder: OutputDecoder
     ) -> Iterator[tuple[Decision, Event | None]]:
+        """Yield each decision about a call together with its input event, if available."""
         of_calls: dict[int, list[Decision]] = {}
         for record in records:
             decision = decision_of(self._archive.facts.decisions_topic, record, decoder).decision

@@ -1,4 +1,8 @@
-"""Writes the story of a call as a record of `outcomes`. schemas/published/outcome.avsc has the fields."""
+"""Encode a call's summary (`Story`) for the `outcomes` topic, following schemas/published/outcome.avsc.
+
+The `answer` field holds the tool's result. It is nested JSON where consumers can parse that safely, and otherwise, as
+always in Avro, a string of JSON.
+"""
 
 import io
 import json
@@ -10,16 +14,14 @@ from epochfence.stories import Story
 from epochfence.wire.data_files import outcome_schema_text
 
 _TEXT_CHARACTERS = 4_000
-"""A sender chooses the name of a tool, and may make it as long as a whole record."""
+"""Strings such as the tool name come from senders, and could otherwise fill an entire record."""
 _DEPTH = 50
 _NAME_CHARACTERS = 10_000
 _INTEGER_BITS = 63
-"""The limits of other teams' JSON readers. Kafka Connect stops for good at a very long name or number, and it has no
-integer of more than 64 bits. Some parsers refuse more than 64 levels."""
 
 
 class OutcomeRecords:
-    """Makes values of at most `max_bytes`: JSON, or with a `schema_id` Avro in the framing of a schema registry."""
+    """Encodes values of at most `max_bytes` as JSON or, given a `schema_id`, as Confluent-framed Avro."""
 
     def __init__(self, max_bytes: int, schema_id: int | None = None) -> None:
         self._max_bytes = max_bytes
@@ -29,7 +31,7 @@ class OutcomeRecords:
         self._schema = fastavro.parse_schema(schema)
 
     def value(self, story: Story) -> bytes:
-        """The value for a story. It has the answer if the story has one, and if that fits."""
+        """Return the record value, omitting the tool's result if it would exceed the size limit."""
         told = story.to_json(bodies=True) | {"answer_left_out": False}
         flat = {name: told[name] if name == "answer" else _cut(told[name]) for name in self._names}
         value = self._encoded(flat)
@@ -48,6 +50,11 @@ class OutcomeRecords:
 
 
 def _is_portable(value: Any, levels: int = _DEPTH) -> bool:
+    """Return whether common JSON consumers can parse the value.
+
+    Kafka Connect fails permanently on very long keys or numbers, and has no integers above 64 bits. Some parsers reject
+    more than 64 levels of nesting.
+    """
     if isinstance(value, dict):
         return all(len(name) <= _NAME_CHARACTERS for name in value) and _is_portable(list(value.values()), levels)
     if isinstance(value, list):

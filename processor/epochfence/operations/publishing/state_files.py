@@ -1,6 +1,7 @@
-"""Rules for both state files: the store of outcomes, which `--state` names, and the file of positions beside it.
+"""Helpers for the publisher's two state files: the outcome store at `--state`, and the position file next to it.
 
-A file serves one log. The topic prefix is a part of the log's identity, because an old log may have no topic ids.
+Each file belongs to one log, identified by topic id and topic prefix. The prefix is needed because old logs may have no
+topic ids.
 """
 
 from contextlib import suppress
@@ -15,8 +16,9 @@ POSITIONS_SUFFIX = ".decisions"
 
 
 def check_state_option(path: Path) -> None:
-    """Raise UsageError if `--state` names a directory, or the file of positions."""
-    with suppress(OSError):  # the code that opens the file reports it
+    """Raise UsageError if `--state` points to a directory or to the position file."""
+    # I/O errors are reported later, when the file is opened.
+    with suppress(OSError):
         if path.is_dir():
             raise UsageError(f"{path} is a directory: name a file, as in --state {path / 'publish.db'}")
         if path.suffix == POSITIONS_SUFFIX and _is_json_array(path):
@@ -31,7 +33,6 @@ def _is_json_array(path: Path) -> bool:
 
 
 def warn_of_other_log(path: Path) -> None:
-    """Report that a file's content is discarded."""
     log.warning(
         "the state file belongs to another log, and is reset",
         state=str(path),

@@ -1,7 +1,7 @@
-"""The publisher's metrics and probes.
+"""Prometheus metrics and health probes for `epochfence publish`.
 
-Lag counts a decision until the cluster has acknowledged its record. A thread of its own asks for the end of
-`decisions`, so the lag also grows while the publisher is stuck.
+A decision counts as lag until its published record is acknowledged. A separate thread polls the end offsets of
+`decisions`, so the lag keeps growing if the publisher is stuck.
 """
 
 import threading
@@ -28,15 +28,12 @@ from epochfence.settings import Settings
 log = Log()
 
 DEFAULT_ADDRESS = "127.0.0.1:9463"
-"""Below the processor's port, because its workers count upwards."""
+"""Just below the processor's port, because its workers use the ports above."""
 _STUCK_AFTER_S = 300.0
 
 
 class PublisherStatus(Collector):
-    """The status of one published topic. Its publisher's thread reports, and any thread may read.
-
-    Offsets are those of `decisions`, by partition.
-    """
+    """The progress of one published topic, readable from any thread. All offsets refer to `decisions`."""
 
     def __init__(self, topic: str = OUTCOMES, metric_prefix: str = "epochfence_publisher") -> None:
         self.topic = topic
@@ -50,12 +47,12 @@ class PublisherStatus(Collector):
         self._ends: Mapping[int, int] = {}
         self._ends_at_s = now_s()
         self._goal: tuple[Mapping[int, int], float] = ({}, now_s())
-        """The ends at an earlier moment. Under steady traffic, the publisher is never at the present ones."""
+        """(end offsets, poll time) of an earlier poll. Under steady traffic, the latest offsets are never reached."""
         self._complete_at_s = now_s()
         """All decisions from before this moment are published."""
 
     def with_heartbeat(self, stopping: Callable[[], bool]) -> Callable[[], bool]:
-        """Wrap `stopping`. Each loop of the publisher calls it, so each call is a sign of life."""
+        """Wrap `should_stop`, which every publisher loop polls, so that each call also records a heartbeat."""
 
         def asked() -> bool:
             self._looped_at_s = now_s()
@@ -64,13 +61,13 @@ class PublisherStatus(Collector):
         return asked
 
     def note_start(self, topic: str, positions: Mapping[int, int]) -> None:
-        """The reading begins here. After an error it may begin past decisions whose outcomes are still due."""
+        """Record the starting offsets. Existing ones win, because a retry may resume past unpublished outcomes."""
         with self._lock:
             self.places = [(topic, number) for number in positions]
             self._published = {**positions, **self._published}
 
     def note_published(self, offsets: Mapping[int, int], *, is_caught_up: bool = True) -> None:
-        """No record for a decision before these offsets is due."""
+        """Record that everything before `offsets` is published."""
         with self._lock:
             if is_caught_up:
                 self._waiting_for = None
@@ -78,12 +75,11 @@ class PublisherStatus(Collector):
                 self._published[number] = max(offset, self._published[number])
 
     def note_failure(self, why: str) -> None:
-        """The publisher waits for the cluster."""
         with self._lock:
             self._waiting_for = why
 
     def note_ends(self, ends: Mapping[int, int]) -> None:
-        """Take the present last stable offsets."""
+        """Record the current last stable offsets, and advance the catch-up target if it has been reached."""
         with self._lock:
             self._ends = ends
             self._ends_at_s = now_s()
@@ -100,13 +96,13 @@ class PublisherStatus(Collector):
         return now_s() - self._ends_at_s > LAG_IS_OLD_S
 
     def live(self) -> HealthStatus:
-        """Whether its loop runs. It stays live in an outage of the cluster, which a restart would not end."""
+        """Report whether the loop is running. A cluster outage passes, since a restart would not help."""
         if now_s() - self._looped_at_s > _STUCK_AFTER_S:
             return HealthStatus(False, {"live": False, "why": f"its loop has stopped for {_STUCK_AFTER_S:.0f} s"})
         return HealthStatus(True, {"live": True})
 
     def ready(self) -> HealthStatus:
-        """Whether it has caught up after its start or its last error, and the cluster answers."""
+        """Report whether the cluster responds and the publisher has caught up since startup or its last error."""
         why = [reason for reason in (self._waiting_for, self.live().body.get("why")) if reason]
         if self._is_cluster_silent():
             why.append(f"the cluster has not answered for {LAG_IS_OLD_S:.0f} s")
@@ -115,7 +111,6 @@ class PublisherStatus(Collector):
         return HealthStatus(True, {"ready": True})
 
     def collect(self) -> Iterable[Metric]:
-        """Yield all metrics for one scrape."""
         prefix = self._metric_prefix
         yield CounterMetricFamily(f"{prefix}_records", f"Acknowledged records of {self.topic}.", self.written)
         text = "Age of the newest moment up to which all decisions are known to be published."
@@ -130,7 +125,7 @@ class PublisherStatus(Collector):
 
 
 class _ProcessStatus:
-    """The metrics and probes of all topics that a process publishes. A probe fails if it fails for one of them."""
+    """Combines the statuses of all published topics. A probe fails if it fails for any topic."""
 
     def __init__(self, statuses: Sequence[PublisherStatus]) -> None:
         self._statuses = statuses
@@ -146,7 +141,7 @@ class _ProcessStatus:
         return min((status.ready() for status in self._statuses), key=lambda health: health.good)
 
     def exposition(self, accept: str) -> tuple[bytes, str]:
-        """The metrics in the format that an Accept header asks for, and the content type."""
+        """Return (metrics, content type) in the format that the Accept header requests."""
         encode, content_type = choose_encoder(accept)
         return encode(self._registry), content_type
 
@@ -155,9 +150,9 @@ class _ProcessStatus:
 def serving(
     statuses: Sequence[PublisherStatus], settings: Settings, bootstrap: str, chosen: str | None
 ) -> Iterator[None]:
-    """Serve the statuses at the `chosen` address. None is the default address, and an empty one serves nothing.
+    """Serve metrics and probes over HTTP. None selects the default address, and "" disables the server.
 
-    Raises UsageError if a chosen address cannot be bound. If the default cannot, the log says so.
+    Failing to bind raises UsageError for an explicit address, but only logs a warning for the default.
     """
     server = _bind(_ProcessStatus(statuses), chosen)
     if server is None:
@@ -194,7 +189,8 @@ def _ask_for_ends(status: PublisherStatus, settings: Settings, bootstrap: str, o
     while not over.wait(ASK_EVERY_S):
         if not status.places:
             continue
-        with suppress(EpochfenceError, KafkaException):  # /ready and the lag in seconds show an outage
+        # An outage already shows in /ready and in the lag_seconds metric.
+        with suppress(EpochfenceError, KafkaException):
             if admin is None:
                 admin = lasting_admin(admin_config(settings, bootstrap))
             status.note_ends({number: end for (_, number), end in stable_offsets(admin, status.places).items()})

@@ -1,9 +1,10 @@
-"""The publisher's file: the story of each call, the calls whose records are due, and how far the decisions are read.
+"""The outcome publisher's SQLite state file.
 
-One transaction changes all three. The file needs no backup, because the log has everything that it holds.
+It holds each call's summary (`Story`), an outbox of the calls that are *due* for publishing, and the offsets read from
+`decisions`. One transaction updates all three. The file can be rebuilt from the log, so it needs no backup.
 
-An id that has expired may be used again, but has one record. That shows the newest call whose effect stands, or else
-the newest in doubt, or else the newest.
+A call id can be reused after it expires, but `outcomes` is keyed by id. The published record shows the newest call
+whose effect is in place, else the newest whose effect is in doubt, else simply the newest.
 """
 
 import os
@@ -41,7 +42,7 @@ _TABLES = {
 
 
 class _Purpose(NamedTuple):
-    """The settings that the file was made for. They are stored as one text, with spaces between the parts."""
+    """The settings that the file's contents depend on, stored space-separated in the `purpose` table."""
 
     topics: str
     schema_id: str
@@ -53,7 +54,7 @@ class _Purpose(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "_Purpose | None":
-        # Release 0.3.0 added the list of a story's fields. The fields that have come since have defaults.
+        # Release 0.3.0 appended a list of Story's fields. It can be ignored, because newer fields have defaults.
         parts = text.partition(" [")[0].rsplit(" ", 2)
         if len(parts) != len(cls._fields):
             return None
@@ -61,11 +62,12 @@ class _Purpose(NamedTuple):
 
 
 class OutcomeStore:
-    """A SQLite file that one process has at a time. A context manager.
+    """The state file, locked to one process. Use it as a context manager.
 
-    `purpose` has the ids of the topics. If the file was made for other ids or another `prefix`, it begins again. If it
-    was made for another `schema_id`, all of its calls are due again. Raises UsageError if the file is in use or is
-    another file, and StoreError if it cannot be read or written.
+    `topic_ids` is "<source id> <target id>". Changing it, `prefix` or `stores_results` resets the file. Changing
+    `schema_id` makes all calls due again.
+
+    Raises UsageError if the file is in use or is not a state file, and StoreError if it cannot be read or written.
     """
 
     def __init__(
@@ -76,7 +78,9 @@ class OutcomeStore:
         self._keeps_answers = keeps_answers
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            if not path.exists():  # closing a descriptor would end the locks that this process has on the file
+            # Create it with private permissions. Skip an existing file: closing any descriptor would release this
+            # process's POSIX locks on it.
+            if not path.exists():
                 os.close(os.open(path, os.O_CREAT | os.O_WRONLY, 0o600))
             self._database = sqlite3.connect(path, timeout=0)
         except (OSError, sqlite3.Error) as error:
@@ -94,11 +98,7 @@ class OutcomeStore:
         self._database.close()
 
     def _prepare(self, purpose: _Purpose) -> None:
-        """Lock the file, and create its tables.
-
-        A file that was made for another log or other options is emptied. After a new schema, all its calls are due
-        again.
-        """
+        """Lock the file, create its tables, and apply any change of configuration."""
         with self._transaction() as run:
             run.execute("PRAGMA locking_mode = EXCLUSIVE")
             is_ours = run.execute("PRAGMA application_id").fetchone() == (_APPLICATION_ID,)
@@ -115,6 +115,7 @@ class OutcomeStore:
                 warn_of_other_log(self._path)
                 run.execute("DELETE FROM partition_counts WHERE topic_id = ?", (NO_TOPIC_ID,))
                 earlier = None
+            # Start over if anything but the schema id has changed.
             if earlier is None or earlier._replace(schema_id=purpose.schema_id) != purpose:
                 for name in _TABLES:
                     run.execute(f"DELETE FROM {name}")
@@ -127,12 +128,12 @@ class OutcomeStore:
             run.execute("REPLACE INTO topic_prefix (rowid, text) VALUES (1, ?)", (self._prefix,))
 
     def _is_of_other_log(self, earlier: _Purpose, purpose: _Purpose) -> bool:
-        """A file of release 0.6.0 or earlier has no prefix, so only its topic id counts."""
+        """Compare the topic id and the prefix. Files from release 0.6.0 and earlier store no prefix."""
         row = self._database.execute("SELECT text FROM topic_prefix").fetchone()
         return row not in (None, (self._prefix,)) or earlier.decisions_topic_id != purpose.decisions_topic_id
 
     def pin_partition_count(self, topic_id: str, present_count: int) -> int:
-        """The count that `outcomes` had at its first use. With another, a call's records would lose their order."""
+        """Return the topic's partition count at first use. A changed count would break per-call ordering."""
         with self._transaction() as run:
             run.execute("INSERT OR IGNORE INTO partition_counts VALUES (?, ?)", (topic_id, present_count))
             (count,) = run.execute("SELECT count FROM partition_counts WHERE topic_id = ?", (topic_id,)).fetchone()
@@ -151,12 +152,12 @@ class OutcomeStore:
             raise StoreError(f"{self._path}: {error}. If it is damaged, delete it: a start fills it again") from None
 
     def positions(self) -> dict[int, int]:
-        """For each partition of `decisions`, the offset from which to read on."""
+        """Return the next offset to read for each partition of `decisions`."""
         with self._transaction() as run:
             return dict(run.execute("SELECT number, next_offset FROM positions"))
 
     def take(self, decided: Iterable[tuple[Decision, Event | None]], positions: Mapping[int, int]) -> None:
-        """Add decisions, each with its event if that is known, and store the positions after them."""
+        """Apply (decision, input event) pairs to the summaries, and save the offsets that follow them."""
         stories: dict[str, Story] = {}
         with self._transaction() as run:
             for decision, event in decided:
@@ -173,7 +174,7 @@ class OutcomeStore:
             run.executemany("REPLACE INTO positions VALUES (?, ?)", positions.items())
 
     def _set_aside(self, story: Story) -> None:
-        """A new call has taken this one's id. Its undo may still be unread, in another partition."""
+        """Retain a call whose id was reused, because its undo may still be unread in another partition."""
         self._keep(story)
         key = story.call_id.encode()
         copy = "REPLACE INTO earlier_stories SELECT call_id, ?, story, answer FROM stories WHERE call_id = ?"
@@ -181,6 +182,7 @@ class OutcomeStore:
         self._database.execute("DELETE FROM stories WHERE call_id = ?", (key,))
 
     def _keep(self, story: Story) -> None:
+        """Save the summary. If its published form changed, mark the call, or the call that it undoes, as due."""
         if not story.has_state:
             return
         answer = story.answer if self._keeps_answers else None
@@ -210,15 +212,15 @@ class OutcomeStore:
         return _parsed(*row)
 
     def _all_stories(self, call_id: str) -> list[Story]:
-        """The calls that have had this id, oldest first."""
+        """Return every call that has used this id, oldest first."""
         statement = "SELECT story, answer FROM earlier_stories WHERE call_id = ? ORDER BY seq"
         rows = self._database.execute(statement, (call_id.encode(),)).fetchall()
         return [_parsed(*row) for row in (*rows, self._row(call_id)) if row is not None]
 
     def due(self, most: int) -> dict[str, Story | None]:
-        """Calls whose records must be written, the oldest change first, each with the call that undoes it.
+        """Return the due calls' summaries, merged with their undos, oldest change first.
 
-        The story is None if only the undo is known yet. Such a call becomes due again when it ends.
+        A summary is None if only the undo has been read so far. That call becomes due again when it finishes.
         """
         with self._transaction() as run:
             rows = run.execute("SELECT call_id FROM due ORDER BY rowid LIMIT ?", (most,)).fetchall()
@@ -230,7 +232,6 @@ class OutcomeStore:
         return max(calls, key=_precedence, default=None)
 
     def published(self, call_ids: Iterable[str]) -> None:
-        """The cluster has acknowledged the records of these calls."""
         with self._transaction() as run:
             run.executemany("DELETE FROM due WHERE call_id = ?", [(call_id.encode(),) for call_id in call_ids])
 
@@ -244,5 +245,5 @@ def _precedence(story: Story) -> tuple[bool, bool, int]:
 
 
 def _has_record(story: Story) -> bool:
-    """Whether the call has ended or was given up. A call that a fence still finishes has done neither."""
+    """Return whether the call has completed or was aborted. A call in forward recovery is still running."""
     return story.state is not State.RUNNING

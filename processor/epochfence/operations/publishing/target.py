@@ -1,4 +1,4 @@
-"""What both published topics need: ACLs, a schema id, a limit on a record, and the errors of a write."""
+"""Helpers shared by both publishers: ACL checks, schema registration, size limits and write errors."""
 
 from collections.abc import Callable, Iterable
 from contextlib import closing
@@ -19,15 +19,15 @@ from epochfence.wire.registry import Registry
 log = Log()
 
 _USUAL_LIMIT_BYTES = 1_000_000
-"""For a topic whose limit this client may not see."""
+"""Assumed if this client may not read the topic's max.message.bytes."""
 _FRAMING_BYTES = 4_096
-"""The room in a batch for the key and for Kafka's own fields."""
+"""Allowance for the key and Kafka's batch framing."""
 _REGISTER_TIMEOUT_MS = 60_000
 """A registry's first write takes much longer than a lookup."""
 
 
 def require_rights(admin: AdminClient, prefix: str, *, unused_topics: Iterable[str]) -> None:
-    """Raise AccessError unless this client may read and write as the role `publisher`, apart from these topics."""
+    """Raise AccessError if this client lacks a required `publisher` ACL, ignoring `unused_topics`."""
     unused = {topic_name(prefix, name) for name in unused_topics}
     missing = missing_rights(admin, "publisher", prefix, (TOPIC,))
     needed = [right for right in missing if right.operation not in ("CREATE", "DESCRIBE_CONFIGS")]
@@ -43,12 +43,11 @@ def register_schema(settings: Settings, topic: str, schema_text: str, stopping: 
 
 
 def record_limit(max_message_bytes: int | None) -> int:
-    """The largest record for a topic with this max.message.bytes. None: the cluster does not show the setting."""
+    """Return the record size limit for a topic's max.message.bytes, which is None if unknown."""
     return min(max_message_bytes or _USUAL_LIMIT_BYTES, INPUT_MESSAGE_MAX_BYTES) - _FRAMING_BYTES
 
 
 def write_error(topic: str, error: KafkaError) -> ClusterError | UsageError:
-    """The error to raise for a record that was not written."""
     if error.code() == KafkaError.MSG_SIZE_TOO_LARGE:
         return UsageError(f"{topic} refuses a record as too large: raise its max.message.bytes to 1048576")
     if error.code() in NO_TOPIC:
