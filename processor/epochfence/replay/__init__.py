@@ -1,5 +1,5 @@
-"""Reads the decisions of a partition with their inputs, and folds them again.
+"""Replay a partition: pair each logged decision with its input record and decide that record again.
 
-A start, `audit verify` and `audit what-if` use the same walk. They differ in what they do if the log contradicts
-itself: a start refuses, `verify` notes it and continues, `what-if` stops.
+Three callers share this code and differ in how they treat an inconsistent log: startup recovery fails, `audit verify`
+reports it and continues, and `audit what-if` stops.
 """

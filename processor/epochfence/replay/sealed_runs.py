@@ -1,4 +1,9 @@
-"""Reads the decisions of a partition in runs. A checkpoint seals each run (protocol, *The seal*)."""
+"""Read a partition's decisions and group them into sealed and void runs.
+
+A delayed commit or abort can expose part of a Kafka transaction. So a *run* of consecutive decisions is valid only once
+the checkpoint on its last decision *seals* it. Otherwise it is *void*. protocol/seal.py implements that rule. A `head`
+argument is the checkpoint that precedes the range being read, if known.
+"""
 
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -11,10 +16,7 @@ from epochfence.wire.errors import DecodeError
 
 
 class LoggedDecision(NamedTuple):
-    """A record of `decisions` with its offset, the broker's timestamp in ms and the decision in it.
-
-    If the value does not decode, or the key is not its call_id, `decision` is None and `wrong` says why.
-    """
+    """A record from the `decisions` topic. If it is corrupt, `decision` is None and `error` gives the reason."""
 
     offset: int
     timestamp_ms: int
@@ -24,12 +26,11 @@ class LoggedDecision(NamedTuple):
 
     @property
     def value(self) -> bytes:
-        """The bytes of the value."""
         return self.record.value or b""
 
 
 def logged_decision(record: LogRecord, decoder: OutputDecoder) -> LoggedDecision:
-    """Decode a record of `decisions`. Raises ClusterError if the source of the writer's schema does not answer."""
+    """Decode a record and check its key. Raises ClusterError if the schema source is unavailable."""
     try:
         decision = decoder.decision(record.value)
     except DecodeError as error:
@@ -41,16 +42,16 @@ def logged_decision(record: LogRecord, decoder: OutputDecoder) -> LoggedDecision
 
 
 class DecisionRun(NamedTuple):
-    """Decisions that one checkpoint seals, or void decisions (protocol, *The seal*)."""
+    """Consecutive decisions that are either all sealed by one checkpoint or all void."""
 
     decisions: list[LoggedDecision]
     counts: bool
     cut_off: int | None = None
-    """The first missing seq, if everything since is void because of it (`Seal.cut_off`)."""
+    """The missing seq that has made all later runs void, if any."""
 
 
 class MarkedDecision(NamedTuple):
-    """A record of `decisions`, and whether it has a checkpoint that counts."""
+    """A logged decision, and whether it carries a valid checkpoint."""
 
     logged: LoggedDecision
     seals_a_run: bool
@@ -63,14 +64,14 @@ class DecisionReader:
         self._history, self._topic, self._decoder = history, topic, decoder
 
     def read(self, bounds: Bounds) -> Iterator[LoggedDecision]:
-        """The committed decisions in these offsets, in order, including void ones. Holds one in memory at a time."""
+        """Stream the committed decisions within `bounds`, including void ones."""
         for record in self._history.read(self._topic, bounds.earliest, bounds.high_watermark):
             yield logged_decision(record, self._decoder)
 
     def read_to_checkpoint(self, start: int) -> Iterator[LoggedDecision]:
-        """The decisions from offset `start` to the next checkpoint, including its own.
+        """Yield decisions from offset `start` up to and including the next one with a checkpoint.
 
-        Use it if a transaction was only partly written when the high watermark was read. The rest of it comes later.
+        This completes a transaction that was only partly written when the high watermark was fetched.
         """
         while (end := self._history.bounds(self._topic).high_watermark) > start:
             for logged in self.read(Bounds(start, end)):
@@ -82,10 +83,10 @@ class DecisionReader:
     def runs(
         self, bounds: Bounds, head: Head | None = None, goes_on: Callable[[], None] | None = None
     ) -> Iterator[DecisionRun]:
-        """The decisions in these offsets, one run at a time. A record that is no decision is a run of its own.
+        """Yield the runs within `bounds`, buffering one transaction at a time.
 
-        `head` is the checkpoint before them, if it is known. If `goes_on` is given and the last transaction is not
-        complete, it is called, and then the rest of the transaction is read. Holds one transaction in memory.
+        A corrupt record is yielded as its own sealed run, so that callers see it. If `bounds` ends mid-transaction and
+        `on_incomplete` is given, call it and then read the rest of that transaction.
         """
         seal = Seal[LoggedDecision](head)
         for logged in self.read(bounds):
@@ -98,10 +99,7 @@ class DecisionReader:
             yield DecisionRun(seal.unsealed, False, seal.cut_off)
 
     def whole_transactions(self, bounds: Bounds, head: Head | None) -> Iterator[MarkedDecision]:
-        """Every record in these offsets and in the rest of their last transaction, void ones too, in the log's order.
-
-        `head` is the checkpoint before them, if it is known.
-        """
+        """Yield all records in log order, void ones too, reading past `bounds` to finish the last transaction."""
         seal = Seal[None](head)
         for logged in self.read(bounds):
             yield _mark(seal, logged)
@@ -111,7 +109,6 @@ class DecisionReader:
 
 
 def _mark(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
-    """Give the next record to the seal, and note whether it seals a run."""
     if logged.decision is None:
         return MarkedDecision(logged, seals_a_run=False)
     sealed = seal.take(None, logged.decision.seq, logged.decision.checkpoint)
@@ -119,7 +116,7 @@ def _mark(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
 
 
 def _completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:
-    """The runs that this decision completes."""
+    """Add a decision to `seal` and yield the runs that it voids or seals."""
     if logged.decision is None:
         yield DecisionRun([logged], True, seal.cut_off)
         return

@@ -1,4 +1,9 @@
-"""Finds the input record of each decision, decodes its event, and folds it again."""
+"""Match logged decisions to their input records, so that recovery and audits can decide them again.
+
+Each decision stores the topic, partition and offset of its input. The processor consumes each input topic in order, so
+one forward cursor per topic is enough. Records that a cursor has to skip were never decided, and are returned for the
+caller to report. A `topic_index` is a position in INPUT_TOPICS; the *fold* is the processor's state machine.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -26,16 +31,14 @@ from epochfence.wire.fingerprint import fingerprint_key
 from epochfence.wire.routing import lies_in
 from epochfence.wire.schemas import EVENT_SCHEMAS
 
-# ---- the inputs -------------------------------------------------------------------------------------------------
-
 
 _SKIPPED_NAMED = 3
 _LOOKS_AHEAD = 100
-"""How often a record ahead of the cursor may be looked up. On a cluster each look opens a consumer."""
+"""Limits random reads ahead of the cursors, because each opens a Kafka consumer."""
 
 
 class Skipped(NamedTuple):
-    """Records of an input that no decision answers."""
+    """Input records that have no decision."""
 
     topic: str
     first_offsets: list[int]
@@ -45,19 +48,15 @@ class Skipped(NamedTuple):
 
 
 class Inputs:
-    """A cursor for each input of a partition. Holds one record of each in memory.
-
-    `bounds` has, for each input, the first offset that still exists and the end.
-    """
+    """One forward cursor per input topic of a partition, each buffering a single record."""
 
     def __init__(self, history: PartitionHistory, topics: Sequence[str], bounds: Sequence[Bounds]) -> None:
         self._history, self._topics = history, topics
         self.earliest = [bound.earliest for bound in bounds]
-        """The first offset of each input that still exists. Earlier records were deleted."""
+        """Per topic, the first offset that has not been deleted."""
         self.next_offsets = [0] * len(topics)
-        """For each input, the offset after the last record that was taken."""
+        """Per topic, the offset after the last consumed record."""
         self.taken = 0
-        """How many records were taken from all inputs."""
         self._ends = [bound.high_watermark for bound in bounds]
         self._looks_left = _LOOKS_AHEAD
         self._iterators: list[Iterator[LogRecord]] = []
@@ -72,12 +71,12 @@ class Inputs:
         self._heads = [next(iterator, None) for iterator in self._iterators]
 
     def begin_at(self, next_offsets: Sequence[int]) -> None:
-        """Begin at these offsets, without a look at earlier records."""
+        """Reposition all cursors without reading the records in between."""
         self.next_offsets = list(next_offsets)
         self._read([max(pair) for pair in zip(self.earliest, next_offsets, strict=True)])
 
     def extend(self) -> None:
-        """Continue to the present end of the inputs. A transaction that was open answers the new records."""
+        """Extend the cursors to the current high watermarks, to cover a transaction that was still open."""
         for number, topic in enumerate(self._topics):
             start, self._ends[number] = self._ends[number], self._history.bounds(topic).high_watermark
             more = self._history.read(topic, start, self._ends[number])
@@ -86,7 +85,6 @@ class Inputs:
                 self._heads[number] = next(self._iterators[number], None)
 
     def take(self, number: int) -> LogRecord | None:
-        """The next record of an input; None at its end."""
         head = self._heads[number]
         if head is not None:
             self.taken += 1
@@ -95,15 +93,11 @@ class Inputs:
         return head
 
     def head_offset(self, number: int) -> int | None:
-        """The offset of the next record of an input; None at its end."""
         head = self._heads[number]
         return None if head is None else head.offset
 
     def go_to(self, number: int, offset: int) -> Skipped | None:
-        """Skip the records before this offset, but only if it has a record.
-
-        If it has none, the offset is wrong, not the records before it.
-        """
+        """Skip ahead to `offset` only if a record exists there, so a corrupt offset cannot skip valid records."""
         head = self._heads[number]
         if head is None or head.offset >= offset or not self._is_ahead(number, offset):
             return None
@@ -113,23 +107,24 @@ class Inputs:
         if offset >= self._ends[number]:
             return False
         if self._looks_left == 0:
-            return True  # the log is damaged in many places, and the first ones were reported
+            # Assume that it exists. The log is badly corrupted, and the first problems were already reported.
+            return True
         self._looks_left -= 1
         return self.look_up(number, offset) is not None
 
     def look_up(self, number: int, offset: int) -> LogRecord | None:
-        """The record at an offset, independent of the cursor, or None."""
+        """Read the record at `offset`, if any, without moving the cursor."""
         if not self.earliest[number] <= offset < self._ends[number]:
-            return None  # a cluster would wait for this record
+            # An out-of-range read would block on Kafka.
+            return None
         record = next(iter(self._history.read(self._topics[number], offset, offset + 1)), None)
         return record if record is not None and record.offset == offset else None
 
     def pass_by(self, number: int, offset: int) -> None:
-        """Move past a record that was deleted."""
         self.next_offsets[number] = offset + 1
 
     def skip(self, number: int, before: int | None) -> Skipped | None:
-        """Take the records before an offset that no decision answers. `before` None means: to the end of the input."""
+        """Consume the records before `end_offset` (all of them if None) and summarize them as undecided."""
         offsets: list[int] = []
         last_offset, count = 0, 0
         while (at := self.head_offset(number)) is not None and (before is None or at < before):
@@ -140,35 +135,29 @@ class Inputs:
         return Skipped(self._topics[number], offsets, last_offset, count) if count else None
 
 
-# ---- the record that a decision answers -------------------------------------------------------------------------
-
-
 class InputSearch(Enum):
-    """The result of looking for the input record that a decision names."""
+    """The result of searching for a decision's input record."""
 
     NEXT = auto()
-    """The record exists, and the decisions before have not passed it."""
     DELETED = auto()
     DECIDED = auto()
-    """An earlier decision has answered or passed it."""
+    """An earlier decision consumed or skipped this offset."""
     NOWHERE = auto()
     NO_INPUT = auto()
-    """The topic or partition is not an input of this partition."""
 
 
 class FoldInput(NamedTuple):
-    """An input record with what the fold needs."""
+    """An input record, decoded for replay."""
 
     number: int
-    """The index of its topic in INPUT_TOPICS."""
     record: LogRecord
     event: Event | None
     call_id: str
-    """The call_id of the event. If the bytes do not decode, it comes from the key."""
+    """Taken from the event, or from the record key if the value is undecodable."""
     in_its_partition: bool
 
     def fold_again(self, partition: Partition, logged: Decision) -> Decision:
-        """Decide the record again, under the rules of the decision in the log."""
+        """Decide the record again under the logged decision's rules version."""
         at, event_id = logged.input, "" if self.event is None else self.event.event_id
         if at.event_id != event_id:
             at = replace(at, event_id=event_id)
@@ -176,7 +165,7 @@ class FoldInput(NamedTuple):
 
 
 class Answered(NamedTuple):
-    """The record that a decision answers. `said` is set if `place` is NEXT."""
+    """A decision's input record. `fold_input` is set only if `status` is FOUND."""
 
     place: InputSearch
     said: FoldInput | None = None
@@ -185,7 +174,7 @@ class Answered(NamedTuple):
 
 
 class Walk:
-    """Walks over the inputs of one partition. Its decisions, in the order of seq, lead the way."""
+    """Finds the inputs of one partition's decisions, which must be supplied in seq order."""
 
     def __init__(
         self,
@@ -196,14 +185,16 @@ class Walk:
         *,
         doubts_undecodable: bool = False,
     ) -> None:
-        """`doubts_undecodable`: decode again the records that the log calls undecodable, if every processor of those
-        rules had their schema. Otherwise the log is right, because the schema may have become known later."""
+        """By default a logged UNDECODABLE verdict is trusted, since the schema may have been registered later.
+
+        With `recheck_undecodable` it is verified if the record uses the schema bundled with that rules version.
+        """
         self._number, self._facts, self._decoders = number, facts, decoders
         self._doubts_undecodable = doubts_undecodable
         self.inputs = inputs
 
     def answer(self, decision: Decision) -> Answered:
-        """Find the input of the next decision, which must not be REPAIRED."""
+        """Advance to the decision's input record. Do not pass REPAIRED decisions."""
         at, inputs = decision.input, self.inputs
         number = self.number_of(at)
         if number is None:
@@ -221,12 +212,12 @@ class Walk:
         return Answered(InputSearch.NEXT, self._said(number, record, decision), skipped)
 
     def number_of(self, at: Input) -> int | None:
-        """The index of the input topic that a decision names; None if it is not an input of this partition."""
+        """Return the topic's index, or None if `position` is not in an input of this partition."""
         topics = self._facts.input_topics
         return topics.index(at.topic) if at.topic in topics and at.partition == self._number else None
 
     def look_up(self, topic: str, offset: int) -> FoldInput | None:
-        """A record of an input, independent of the walk, or None."""
+        """Read and decode one record without moving the cursors."""
         number = self._facts.input_topics.index(topic)
         record = self.inputs.look_up(number, offset)
         return None if record is None else self._said(number, record, None)
@@ -246,15 +237,12 @@ class Walk:
         )
 
 
-# ---- schemas of writers -----------------------------------------------------------------------------------------
-
-
 _REGISTRY_ID = slice(1, 5)
 
 
 @cache
 def _frame_in(rules_version: int, number: int) -> bytes:
-    """The header of an input's schema, in the form that every processor of these rules knew."""
+    """Return the schema header that every processor of this rules version could decode on the topic."""
     return frame(schema_in(rules_version, tuple(EVENT_SCHEMAS.values())[number]))
 
 
@@ -264,9 +252,9 @@ def _own_frames() -> frozenset[bytes]:
 
 
 def unknown_schema(value: bytes | None, lookup: SchemaLookup) -> str | None:
-    """The name of the writer's schema if no source has this schema. Otherwise None.
+    """Return the fingerprint or registry id of the value's schema if it cannot be found, otherwise None.
 
-    Raises ClusterError if the source of the schemas does not answer.
+    Raises ClusterError if the schema source is unavailable.
     """
     if value is None or value[:FRAME_BYTES] in _own_frames():
         return None

@@ -1,6 +1,7 @@
-"""Controls: the fold with one deliberate fault, to show that the properties find it.
+"""Negative controls for `epochfence simulate`: deliberate bugs that the property checks must catch.
 
-They change the input or the output of the fold, never the fold.
+Each subclass of `LineFold` injects one bug by tampering with the input or output of the real state machine (the
+*fold*). A call is *unsettled* while a late effect is waiting to be undone.
 """
 
 from dataclasses import replace
@@ -17,7 +18,7 @@ from epochfence.wire.jsonl import EventLine
 
 
 class Control(StrEnum):
-    """The name of a fault."""
+    """The name of an injectable bug."""
 
     NO_FENCE = "no-fence"
     EARLY_COMPENSATION = "early-compensation"
@@ -36,7 +37,6 @@ WHAT_IS_WRONG = {
 
 
 def control_named(name: str) -> Control:
-    """The control with this name. A UsageError lists the names."""
     try:
         return Control(name)
     except ValueError:
@@ -44,10 +44,10 @@ def control_named(name: str) -> Control:
 
 
 class NoFence(LineFold):
-    """A timeout sends its dispatch, but does not raise the epoch.
+    """Dispatches on a timeout without advancing the epoch.
 
-    This models a planner that compensates without a fence. The old epoch is still live, so a late success commits in it
-    after the compensation was sent. (A timeout before its call has nothing to fence and stays as it is.)
+    The old epoch stays live, so a late success can commit after the compensation was sent. A timeout that arrives
+    before its call is unaffected.
     """
 
     def __init__(self, parameters: Parameters) -> None:
@@ -82,7 +82,7 @@ def _without_the_fence(before: CallRecord, after: CallRecord) -> CallRecord:
 
 
 class EarlyCompensation(LineFold):
-    """A compensation has the epoch that it should end, because it was sent before the fence."""
+    """Dispatches a compensation with the previous epoch, as if it had been sent before the fence."""
 
     def decide(self, line: bytes) -> Decision:
         decision = super().decide(line)
@@ -93,7 +93,7 @@ class EarlyCompensation(LineFold):
 
 
 class MissingEpoch(LineFold):
-    """An answer without an epoch counts for the live epoch."""
+    """Attributes a Result or Compensation that has no epoch to the live epoch."""
 
     def _with_incarnation(self, read: EventLine) -> Event:
         event = super()._with_incarnation(read)
@@ -104,7 +104,7 @@ class MissingEpoch(LineFold):
 
 
 class OneKey(LineFold):
-    """All compensations of a call have one key, so the compensator skips the clean-up of a later effect."""
+    """Reuses one idempotency key for all of a call's compensations, so the undo of a late effect is skipped."""
 
     def decide(self, line: bytes) -> Decision:
         decision = super().decide(line)
@@ -116,7 +116,7 @@ class OneKey(LineFold):
 
 
 class ForgetUnsettled(LineFold):
-    """A late success is cleaned up, but the call is not unsettled meanwhile, so it can be forgotten too early."""
+    """Never marks a call unsettled, so it can expire before a late effect is undone."""
 
     def decide(self, line: bytes) -> Decision:
         decision = super().decide(line)
@@ -138,7 +138,6 @@ _FOLDS: dict[Control, type[LineFold]] = {
 
 
 def line_fold(control: Control | None, parameters: Parameters) -> LineFold:
-    """The fold over lines, with the fault of the control."""
     if control is None:
         return LineFold(parameters)
     return _FOLDS[control](parameters)

@@ -1,4 +1,8 @@
-"""Writes the result of an exploration as a report, as a trace for `epochfence simulate`, and as a diagram."""
+"""Format the result of `epochfence explore` as text, JSON, a replayable trace or a Mermaid diagram.
+
+A run passes if no safety property is violated and it covers every reachable *row* of the transition table in
+protocol/fold.py. *Promises* are the protocol's assumptions about its participants; a *hostile* sender ignores them.
+"""
 
 import json
 from collections.abc import Sequence
@@ -19,26 +23,30 @@ ALWAYS = (
     "a compensator that keeps its promises never gets DOUBLE_COMPENSATION",
     "when nothing moves any more, a call whose effect contradicts its commit is unsettled",
 )
-"""The properties, in words. `explorer_fold`, `explorer` and the fold's own invariants check them."""
+"""Display text only. The checks are in explorer.py, explorer_fold.py and protocol/invariants.py."""
 
 WITH_HOSTILE = 4
-"""How many of them hold with hostile events too. The last two need participants that keep their promises."""
+"""The first four properties hold even with a hostile sender."""
 
 NEED_HOSTILE = frozenset({4, 6, 7, 8, 9, 10, 18, 19})
-"""Rows that are never reached if all participants keep their promises, even if they crash: other arguments under one
-call_id, an answer to an unknown call or another incarnation, an ill-formed event, a future epoch, an answer of the
-wrong kind for the epoch."""
+"""Rows that well-behaved participants never reach, even if they crash.
+
+They handle conflicting arguments, unknown calls, wrong incarnations, malformed events, future epochs, and replies of
+the wrong type for their epoch.
+"""
 
 
 def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
-    """The rows of the table that an exploration with these settings must reach. One that misses a row is not good."""
+    """Return the rows that a complete exploration with these settings must cover."""
     rows = {row.number for row in ROWS}
     if not settings.hostile:
         rows -= NEED_HOSTILE
         twice = settings.deliveries > 1
         if not settings.duplicates and not (twice and settings.idempotent):
-            rows -= {20, 21}  # no answer comes twice
+            # These rows need a duplicate result.
+            rows -= {20, 21}
         if not settings.duplicates and not twice:
+            # This row needs a duplicate compensation.
             rows.discard(24)
     if settings.policy != "REPLAY" or settings.epochs < 3:
         rows.discard(16)  # no epoch is left for a replay
@@ -48,7 +56,6 @@ def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
 
 
 def report(explored: Explored) -> list[str]:
-    """The lines that `epochfence explore` prints."""
     settings = explored.settings
     found = explored.counterexample
     end = "every state within the bounds" if explored.complete else "cut off by a bound"
@@ -91,17 +98,14 @@ def _rows(explored: Explored) -> list[str]:
 
 
 def missing_rows(explored: Explored) -> list[int]:
-    """The expected rows that were not reached."""
     return sorted(expected_rows(explored.settings) - explored.rows)
 
 
 def is_good(explored: Explored) -> bool:
-    """Whether no property is broken and, after a complete exploration, all expected rows were reached."""
     return explored.counterexample is None and not (explored.complete and missing_rows(explored))
 
 
 def as_json(explored: Explored) -> dict[str, Any]:
-    """The result as one JSON object."""
     settings = explored.settings
     found = explored.counterexample
     return {
@@ -135,11 +139,8 @@ def _line(step: CounterexampleStep) -> str:
     return f"{step.actor}: {step.what} => {decided}"
 
 
-# ---- a trace ----------------------------------------------------------------------------------------------------
-
-
 def trace_lines(counterexample: Counterexample) -> list[bytes]:
-    """The decided events in order, in the form of `simulate --trace-file`."""
+    """Return the counterexample's events as input for `simulate --trace-file`."""
     events = [step.event for step in counterexample.steps if step.event is not None]
     return [_event_line(event) for event in events]
 
@@ -149,19 +150,18 @@ def _event_line(event: Event) -> bytes:
     if type(event) is Timeout or type(event) is Result or type(event) is Compensation:
         values["epoch"] = event.epoch
         if values.get("incarnation") != WRONG_INCARNATION:
-            values.pop("incarnation", None)  # it depends on the line of the ToolCall in the file
+            # Let the simulator fill it in: the incarnation is the ToolCall's line index in the file.
+            values.pop("incarnation", None)
     kind = {"ToolCall": "tool_call"}.get(type(event).__name__, type(event).__name__.lower())
     return json.dumps({"type": kind, **values}, ensure_ascii=False).encode()
 
-
-# ---- a diagram --------------------------------------------------------------------------------------------------
 
 _ACTORS = {"planner": "Planner", "watchdog": "Watchdog", "operator": "Operator", "hostile": "Hostile sender"}
 _OTHERS = {"gateway": "Tool gateway", "tool": "Tool", "compensator": "Compensator"}
 
 
 def diagram(counterexample: Counterexample) -> str:
-    """The counterexample as a Mermaid sequence diagram."""
+    """Render a Mermaid sequence diagram with the processor in the middle."""
     spoke = {step.actor for step in counterexample.steps}
     acted = {step.step.dispatch.action for step in counterexample.steps if step.step and step.step.dispatch}
     spoke |= {"gateway"} if "CALL" in acted else set()

@@ -1,9 +1,11 @@
-"""Explores every order of events for one call, up to a limit, on the production fold.
+"""A bounded model checker that runs every interleaving of one call's events through the real state machine.
 
-A state has three parts: the call record, everything outside the processor, and the answers on their way. The first two
-are numbers, the answers a set of bits. The next step can be any answer on its way, in any order, once or twice; any
-timeout at any time; or any step of the gateway, the tool or the compensator. The search is breadth-first, so the first
-counterexample is a shortest one.
+A state consists of the call's record, the *world* (gateway, tool and compensator; see world.py), and the *replies*
+(Result and Compensation events) in flight. A transition delivers a reply, possibly twice; sends an unsolicited event
+such as a timeout; or lets a participant act. *Hostile* events come from a sender that ignores the protocol.
+
+For speed, records, worlds and dispatches are interned as integer ids, replies are a bit mask, and transitions are
+memoized. The search is breadth-first, so the first counterexample is a shortest one.
 """
 
 import time
@@ -35,11 +37,11 @@ GHOST_WRITE = "ghost write: a result was committed after a compensation had been
 _all_of = attrgetter(*(one.name for one in fields(Dispatch)))
 
 State = tuple[int, int, int]
-"""(record, outside, answers on their way): two numbers and a set of bits."""
+"""(record id, world id, bit mask of the replies in flight)"""
 
 
 class CounterexampleStep(NamedTuple):
-    """A step of a counterexample: a decided event, or an action of a participant."""
+    """A decided event, or a participant's action (then `event` and `fold_result` are None)."""
 
     actor: str
     what: str
@@ -49,7 +51,7 @@ class CounterexampleStep(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Counterexample:
-    """A shortest series of steps that breaks a property."""
+    """A shortest sequence of steps that violates a property."""
 
     why: str
     steps: tuple[CounterexampleStep, ...]
@@ -57,7 +59,7 @@ class Counterexample:
 
 @dataclass(slots=True)
 class Explored:
-    """The result of an exploration."""
+    """Search statistics and outcome. `covered_rows` are the rows of the transition table that were exercised."""
 
     settings: ExplorationSettings
     states: int = 0
@@ -65,7 +67,6 @@ class Explored:
     depth: int = 0
     """The number of steps to the farthest state."""
     levels: list[int] = field(default_factory=lambda: [1])
-    """The number of new states after 0, 1, 2 … steps."""
     complete: bool = False
     """Whether every state within the limits of the settings was explored."""
     folds: int = 0
@@ -76,12 +77,12 @@ class Explored:
 
 
 class _Edge(NamedTuple):
-    """A step from a state: the next record, the dispatch, and the broken property if there is one."""
+    """The outcome of deciding one event on a record."""
 
     record: int
     dispatch: int
     answer: int
-    """The bit of the delivered answer; 0 for none."""
+    """0 if the event is not a reply in flight."""
     commits_result: bool
     broken: str | None
     hostile: bool
@@ -93,17 +94,14 @@ class Explorer:
     def __init__(self, settings: ExplorationSettings) -> None:
         self.settings = settings
         self.call = explorer_events.tool_call(settings)
-        # A hostile sender can cause a double compensation, which the fold then names. So it is a fault only without
-        # one.
+        # A hostile sender can cause a real double compensation, so reporting one is only a violation without it.
         self._folding = Folding(self.call, double_compensation_is_wrong=settings.hostile == 0)
         self._outsides: list[Outside] = []
         self._outside_numbers: dict[Outside, int] = {}
         self._dispatches: list[Dispatch | None] = [None]
         self._dispatch_numbers: dict[object, int] = {}
-        """The number of each dispatch, by all its fields."""
         self._answers: list[Event] = []
         self._answer_bits: dict[PendingAnswer, int] = {}
-        # Results that were computed once.
         self._steps: dict[tuple[int, int], FoldResult] = {}
         self._delivered: dict[tuple[int, int], list[_Edge]] = {}
         self._asked: dict[int, list[_Edge]] = {}
@@ -111,35 +109,31 @@ class Explorer:
         self._released: dict[tuple[int, int], int] = {}
         self._spent: dict[tuple[int, bool], int] = {}
         self._contradictions: dict[tuple[int, int], str | None] = {}
+        # Both lists are indexed by world id.
         self._at_rest: list[bool] = []
         self._compensating: list[bool] = []
         self.rows: set[int] = set()
 
-    # ---- parts for the exploration of two calls ----------------------------------------------------------------------
+    # ---- used by independence.py -------------------------------------------------------------------------------------
 
     @property
     def start(self) -> State:
-        """The state at the beginning."""
         return NO_RECORD, self._outside(start(self.settings)), 0
 
     def successors(self, state: State) -> Iterator[State]:
-        """The states that are one step away."""
         return (after for after, _ in self._successors(state))
 
     def record(self, number: int) -> CallRecord | None:
-        """A call record by its number."""
         return self._folding.records[number]
 
     def events(self, record: int) -> Iterator[Event]:
-        """All events that were tried on this record."""
         yield from (event for event, _ in self._said(record))
         yield from (self._answers[answer] for number, answer in self._steps if number == record)
 
-    # ---- the search ---------------------------------------------------------------------------------------------
+    # ---- search ------------------------------------------------------------------------------------------------------
 
     def run(self, max_steps: int | None = None, max_states: int = NO_BOUND) -> Explored:
-        """Explore. `max_steps` limits the depth, `max_states` the number of states. The settings alone also limit
-        both."""
+        """Search until the finite state space is exhausted, a property fails, or a limit is reached."""
         began = time.monotonic()
         explored = Explored(self.settings)
         first = self.start
@@ -164,7 +158,7 @@ class Explorer:
     def _level(
         self, frontier: list[State], seen: dict[State, int], parents: "array[int]", explored: Explored, max_states: int
     ) -> list[State]:
-        """The new states one step further."""
+        """Return the unseen states one step from `frontier`. Stop at the first violation and record it."""
         found: list[State] = []
         for state in frontier:
             if len(seen) >= max_states:
@@ -181,6 +175,7 @@ class Explorer:
                 seen[after] = len(parents)
                 parents.append(number)
                 found.append(after)
+                # No replies are in flight.
                 if not after[2]:
                     contradiction = self._contradiction(after[0], after[1])
                     if contradiction is not None:
@@ -190,8 +185,10 @@ class Explorer:
         return found
 
     def _successors(self, state: State) -> Iterator[tuple[State, str | None]]:
+        """Yield `(next state, violation or None)` for every possible step."""
         record, outside, answers = state
         if answers:
+            # While the duplicate budget lasts, a delivered reply may also stay in flight.
             duplicate = self._spend(outside, False)
             for edge in self._deliver(record, answers):
                 broken = GHOST_WRITE if edge.commits_result and self._compensating[outside] else edge.broken
@@ -217,10 +214,9 @@ class Explorer:
         for after, bits in self._move(outside):
             yield (record, after, answers | bits), None
 
-    # ---- the processor ------------------------------------------------------------------------------------------
+    # ---- processor transitions ---------------------------------------------------------------------------------------
 
     def _deliver(self, record: int, answers: int) -> list[_Edge]:
-        """Deliver each answer that is on its way."""
         edges = self._delivered.get((record, answers))
         if edges is None:
             edges = self._delivered[record, answers] = []
@@ -240,7 +236,7 @@ class Explorer:
         return _Edge(step.after, self._dispatch(step.dispatch), answer, step.commits_result, step.broken, hostile)
 
     def _ask(self, record: int) -> list[_Edge]:
-        """Try every event that planners, the watchdog, operators and hostile senders may send for this record."""
+        """Try every event that a planner, the watchdog, an operator or a hostile sender could send."""
         edges = self._asked.get(record)
         if edges is None:
             edges = self._asked[record] = []
@@ -248,13 +244,14 @@ class Explorer:
                 step = self._folding.step(record, event)
                 self.rows.add(step.row)
                 edge = self._edge(step, hostile=hostile)
-                # An event without a change leads to the same state. Two events with the same result are one step.
+                # Drop self-loops and duplicate edges.
                 changes = step.after != record or edge.dispatch or step.broken is not None
                 if changes and edge not in edges:
                     edges.append(edge)
         return edges
 
     def _said(self, record: int) -> Iterator[tuple[Event, bool]]:
+        """Yield `(event, is_hostile)` pairs."""
         stands = self._folding.records[record]
         for event in explorer_events.honest(self.call, stands, self.settings):
             yield event, False
@@ -262,13 +259,14 @@ class Explorer:
             for event in explorer_events.hostile(self.call, stands):
                 yield event, True
 
-    # ---- the world ----------------------------------------------------------------------------------------------
+    # ---- world transitions and interning -----------------------------------------------------------------------------
 
     def _outside(self, outside: Outside) -> int:
         number = self._outside_numbers.get(outside)
         if number is None:
             if not self._outsides:
-                self._outsides.append(outside)  # number 0 stands for "cannot"
+                # Reserve id 0, which `_spend_budget` returns for "exhausted".
+                self._outsides.append(outside)
                 self._at_rest.append(True)
                 self._compensating.append(False)
             number = self._outside_numbers[outside] = len(self._outsides)
@@ -278,6 +276,7 @@ class Explorer:
         return number
 
     def _move(self, outside: int) -> list[tuple[int, int]]:
+        """Return `(next world id, mask of new replies)` for each possible participant action."""
         moved = self._moved.get(outside)
         if moved is None:
             moved = self._moved[outside] = []
@@ -306,7 +305,7 @@ class Explorer:
         return number
 
     def _release(self, outside: int, dispatch: int) -> int:
-        """Give the dispatch of a committed decision to its gateway or compensator. They act only on a dispatch."""
+        """Hand a dispatch to the gateway or compensator and return the new world id."""
         number = self._released.get((outside, dispatch))
         if number is None:
             released = self._dispatches[dispatch]
@@ -315,7 +314,7 @@ class Explorer:
         return number
 
     def _spend(self, outside: int, hostile: bool) -> int:
-        """Use up one duplicate delivery or one hostile event. Returns 0 if none is left."""
+        """Spend one hostile event or duplicate delivery. Return the new world id, or 0 if none is left."""
         number = self._spent.get((outside, hostile))
         if number is None:
             has = self._outsides[outside]
@@ -324,11 +323,8 @@ class Explorer:
             number = self._spent[outside, hostile] = self._outside(less) if left else 0
         return number
 
-    # ---- at rest ------------------------------------------------------------------------------------------------
-
     def _contradiction(self, record: int, outside: int) -> str | None:
-        """The contradiction between the commit and the world when no participant can move any more, or None. Hostile
-        events may cause one."""
+        """Once nothing is running, check the outcome against the real effects. Skipped if a sender may lie."""
         if not self._at_rest[outside] or self.settings.hostile:
             return None
         if (record, outside) not in self._contradictions:
@@ -355,7 +351,7 @@ class Explorer:
         return tuple(self._happened(path[i], path[i + 1], broken if i == last else None) for i in range(len(path) - 1))
 
     def _happened(self, before: State, after: State, broken: str | None) -> CounterexampleStep:
-        """The step that leads from one state to the other."""
+        """Find the step between two states by trying all candidates, since the search stores only parents."""
         record, outside, answers = before
         for move in moves(self._outsides[outside], self.settings):
             bits = sum(self._bit(answer) for answer in set(move.answers))

@@ -1,4 +1,8 @@
-"""The events that the explorer tries on a call, from participants that keep their promises and from hostile ones."""
+"""The events that the model checker (explorer.py) tries on its one call, a seat reservation.
+
+They come from well-behaved participants, or from a *hostile* sender that ignores the protocol. The call always has
+incarnation 0, the offset of the event that opened it.
+"""
 
 from collections.abc import Iterator
 
@@ -22,7 +26,6 @@ _SPEAKERS = {
 
 
 def tool_call(settings: ExplorationSettings, call_id: str = CALL_ID) -> ToolCall:
-    """The call that is explored."""
     return ToolCall(
         event_id="s",
         call_id=call_id,
@@ -40,7 +43,6 @@ def tool_call(settings: ExplorationSettings, call_id: str = CALL_ID) -> ToolCall
 
 
 def answer_event(call: ToolCall, answer: PendingAnswer) -> Event:
-    """The event for an answer."""
     name = answer.execution_id
     if answer.from_tool:
         payload = None
@@ -51,11 +53,10 @@ def answer_event(call: ToolCall, answer: PendingAnswer) -> Event:
 
 
 def honest(call: ToolCall, record: CallRecord | None, settings: ExplorationSettings) -> Iterator[Event]:
-    """The events that planner, watchdog and operators may send at any time.
+    """Yield the events that the planner, the watchdog or an operator may send at any time.
 
-    These are the ToolCall, which a crashed planner sends again, and Timeouts with any cause for every epoch that was
-    dispatched. A Timeout of an older epoch was sent long ago. Operators' timeouts are limited, because `max_epochs`
-    does not limit them.
+    These are the ToolCall, resent after a crash, and possibly delayed Timeouts for every epoch so far. Operator
+    timeouts need their own bound because they bypass `max_epochs`.
     """
     yield call
     if record is None:
@@ -73,7 +74,7 @@ def _timeout(call: ToolCall, epoch: int | None, cause: Cause, incarnation: int |
 
 
 def hostile(call: ToolCall, record: CallRecord | None) -> Iterator[Event]:
-    """The events of a sender without promises: any epoch or none, a wrong incarnation, answers of the wrong kind."""
+    """Yield events with arbitrary or missing epochs, wrong incarnations, bad payloads and the wrong reply type."""
     live = 1 if record is None else record.live_epoch
     if record is not None:
         # Other arguments under the same call_id.

@@ -1,7 +1,7 @@
-"""The explorer's processor: the production fold, with equal situations merged.
+"""Wrap the production state machine (the *fold*) for the model checker, and check each transition.
 
-A record is stored without its counters and times, because no row looks at them. So the same situation is one state,
-however it came about. Each pair of record and event is folded once. The exploration then works with numbers.
+Call records are stripped of counters and timestamps, which no transition depends on, and then interned as integer ids.
+Equivalent records reached by different paths thus become one state.
 """
 
 from collections.abc import Callable
@@ -22,26 +22,24 @@ from epochfence.wire.schemas import TOPIC_OF_EVENT
 _FIELDS = tuple(field.name for field in fields(CallRecord))
 
 NO_RECORD = 0
-"""The number of a call that has no record yet."""
+"""The record id of a call that does not exist yet."""
 
 
 class FoldResult(NamedTuple):
-    """The result of an event on a record."""
+    """The outcome of applying one event to a record."""
 
     after: int
-    """The number of the record after the event."""
     dispatch: Dispatch | None
     commits_result: bool
     row: int
-    """The row of the table that decided; 0 if admission rejected the event."""
+    """The matching row of the transition table, or 0 if validation rejected the event first."""
     broken: str | None
-    """The property of the log that this step breaks, or None."""
     said: str
-    """The decision as a short text, as `simulate` prints it. Empty if an invariant failed."""
+    """The decision as `simulate` prints it, or "" if an invariant failed."""
 
 
 class Folding:
-    """All records by number, and the fold on them."""
+    """Applies events to call records, which are identified by their index in `records`."""
 
     def __init__(self, call: ToolCall, double_compensation_is_wrong: bool) -> None:
         self.call = call
@@ -50,23 +48,24 @@ class Folding:
         self.records: list[CallRecord | None] = [None]
         self._parameters = Parameters()
         self.folds = 0
-        """How often the production fold ran."""
 
     def step(self, number: int, event: Event) -> FoldResult:
-        """Decide an event on a record. An InvariantError is not raised, but becomes a broken property."""
+        """Apply an event to a record. An InvariantError is returned as a violation."""
         before = self.records[number]
         self.folds += 1
         partition = Partition(self._parameters)
         if before is not None:
-            # Forgetting is not explored. Stream time stands still, so no call gets old.
+            # Expiry is not explored: stream time never advances.
             partition.load([before])
         row = first_row(before, event, self._parameters.max_body_bytes)
         try:
             decision = decide(partition, event)
         except InvariantError as error:
-            why = str(error).rpartition(" (")[0]  # without the place in the log, which does not exist here
+            # Strip the log position, which is meaningless here.
+            why = str(error).rpartition(" (")[0]
             return FoldResult(number, None, False, row.number, f"an invariant of the fold: {why}", "")
         after = partition.calls.get(self.call.call_id)
+        # Rows 6 and 7 handle unknown calls, so their decisions have no call_seq.
         admitted = decision.call_seq > 0 or row.number in (6, 7)
         return FoldResult(
             self.number_of(after),
@@ -78,7 +77,6 @@ class Folding:
         )
 
     def number_of(self, record: CallRecord | None) -> int:
-        """The number of a record. Records that the fold treats alike have the same number."""
         if record is None:
             return NO_RECORD
         plain = _without_numbering(record)
@@ -103,7 +101,6 @@ class Folding:
 
 
 def decide(partition: Partition, event: Event) -> Decision:
-    """Decide one event in a transaction of its own, like `epochfence fold`."""
     # Each event has offset 0, so an opened call has incarnation 0, and every other incarnation is wrong.
     at = Input("epochfence." + TOPIC_OF_EVENT[type(event)], 0, 0, 0, event.event_id)
     decision = partition.decide(event, event.call_id.encode(), event.call_id, True, at)
@@ -117,15 +114,13 @@ def _without_numbering(record: CallRecord) -> CallRecord:
     plain.seq = plain.call_seq = plain.opened_at_ms = plain.live_since_ms = 0
     plain.commit_seq = None if record.commit_seq is None else 0
     plain.closed_at_ms = None if record.closed_at_ms is None else 0
-    # These fields only go to the dispatch.
+    # These fields are only copied into dispatches.
     plain.evidence = None
     plain.calls_sent = plain.compensations_sent = 0
     # Their order only matters when a call has more than 32, which does not occur here.
     plain.remembered_orphans = tuple(sorted(record.remembered_orphans))
     return plain
 
-
-# ---- the properties of every step -------------------------------------------------------------------------------
 
 LogProperty = Callable[[CallRecord | None, CallRecord | None, Decision], str | None]
 
@@ -178,4 +173,4 @@ LOG_PROPERTIES: tuple[LogProperty, ...] = (
     _only_the_live_epoch_commits,
     _every_epoch_has_a_dispatch,
 )
-"""The properties of the log. They do not use the fold's own invariants, which are checked as well."""
+"""Each returns a violation message or None. They are independent of the fold's own invariant checks."""

@@ -1,9 +1,8 @@
-"""Checks that two calls in one partition do not influence each other, in any order of their events.
+"""Model-check that two calls in one partition never affect each other.
 
-The production partition decides the events of both. After each event its call must have the same state and decision as
-without the other call, and the record of the other call must be the same object. Then every combination of the states
-of one call is possible, and its distance from the start is the sum of both. The number of states proves that in the
-end.
+Each event must produce the same decision and record with or without the other call present, and must leave the other
+call's record untouched. The combined state space is then the product of the single-call spaces, where a pair's depth is
+the sum of its two depths. A final state count confirms this.
 """
 
 import time
@@ -23,15 +22,14 @@ OTHER_CALL_ID = "8"
 
 @dataclass(frozen=True, slots=True)
 class Independence:
-    """The result for two calls."""
+    """The outcome of a two-call exploration. `broken` describes the first violation, if any."""
 
     states: int
-    """The number of states of both calls together."""
     expected: int
-    """The expected number: all pairs of the states of one call, up to the depth of the search."""
+    """The state count predicted from the single-call exploration, up to `depth`."""
     depth: int
     complete: bool
-    """Whether only the limits of the settings ended the search."""
+    """Whether the state space was exhausted."""
     seconds: float
     broken: str | None
 
@@ -39,10 +37,7 @@ class Independence:
 def explore_two(
     settings: ExplorationSettings, max_steps: int | None = None, max_states: int = NO_BOUND
 ) -> Independence:
-    """Explore every order of the events of two calls, each within the limits of `settings`.
-
-    It stops after the first depth with `max_states` or more.
-    """
+    """Explore all interleavings of two calls breadth-first. `max_states` is checked only between levels."""
     began = time.monotonic()
     one = Explorer(settings)
     levels = one.run().levels
@@ -66,7 +61,7 @@ Pair = tuple[State, State]
 def _level(
     frontier: list[Pair], seen: set[Pair], one: Explorer, watched: "_IndependenceCheck"
 ) -> tuple[list[Pair], str | None]:
-    """The new pairs one step further, and the first broken property."""
+    """Return the unseen pairs one step from `frontier`, and the first violation."""
     found: list[Pair] = []
     for left, right in frontier:
         broken = watched.pair(left[0], right[0]) or watched.pair(right[0], left[0])
@@ -82,7 +77,7 @@ def _level(
 
 
 class _IndependenceCheck:
-    """Checks the steps of one call in a partition with the other one, once for each pair of records."""
+    """Compares deciding a call alone with deciding it next to another, memoized per pair of record ids."""
 
     def __init__(self, explorer: Explorer) -> None:
         self._explorer = explorer
@@ -90,7 +85,6 @@ class _IndependenceCheck:
         self._known: dict[tuple[int, int], str | None] = {}
 
     def pair(self, mine: int, other: int) -> str | None:
-        """The fault of any event on `mine` while the other call has the state `other`, or None."""
         if (mine, other) not in self._known:
             self._known[mine, other] = self._all_events(mine, other)
         return self._known[mine, other]

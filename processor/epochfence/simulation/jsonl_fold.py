@@ -1,5 +1,7 @@
-"""Folds JSON Lines in one partition, with a transaction for each event and without a clock. `epochfence fold` prints
-its decisions."""
+"""Run JSON Lines events through the processor's state machine (the *fold*), for `epochfence fold` and `simulate`.
+
+There is one in-memory partition, one transaction per event, and no wall clock.
+"""
 
 from epochfence.protocol.admission import Parameters, fault
 from epochfence.protocol.decisions import Decision
@@ -14,20 +16,20 @@ _FOR_ITSELF = (Reason.MALFORMED, Reason.OVERSIZED, Reason.EXPIRED)
 
 
 class LineFold:
-    """Decides one line after the other. The number of a line, from 0, is the offset of its event."""
+    """Decides lines in order, using each line's 0-based index as its offset."""
 
     def __init__(self, parameters: Parameters) -> None:
         self.partition = Partition(parameters)
         self.wrong: str | None = None
-        """The fault of the last line, or None: why it is no event, or why it is rejected in any state of its call."""
+        """Why the last line could not be parsed or is invalid regardless of the call's state, or None."""
         self._number = -1
 
     def skip(self) -> None:
-        """Count a blank line. Its offset has no event."""
+        """Advance the offset past a blank line."""
         self._number += 1
 
     def decide(self, line: bytes) -> Decision:
-        """Decide the next line, given without its line feed. A line that is no event is UNDECODABLE."""
+        """Decide one line, given without its newline. An unparsable line is rejected as UNDECODABLE."""
         self._number += 1
         self.wrong = None
         try:

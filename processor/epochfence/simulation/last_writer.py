@@ -1,17 +1,18 @@
-"""A planner without epochs, for comparison: every event overwrites the state of its call.
+"""A naive last-writer-wins baseline that shows what goes wrong without epochs.
 
-| event | writes |
+Think of a seat reservation whose state every event overwrites, with no validation:
+
+| event | new state |
 |---|---|
 | ToolCall | OPEN |
-| Timeout | RELEASED: the planner compensates at once |
-| Result SUCCESS | HELD, for any epoch |
+| Timeout | RELEASED (compensated immediately) |
+| Result SUCCESS | HELD, whatever its epoch |
 | Result FAILURE, UNKNOWN | FAILED, UNKNOWN |
 | Compensation OK | RELEASED |
-| Compensation FAILED, UNKNOWN | no state |
+| Compensation FAILED, UNKNOWN | unchanged |
 
-A trace *breaks* it with a ghost write: a Result SUCCESS after a Timeout or a Compensation OK, with no ToolCall between
-them. A later release does not repair that, because a reader may have seen the wrong state. This planner knows no
-policy, incarnation or admission. A line that is no event writes nothing.
+A *ghost write* is HELD after RELEASED with no ToolCall in between. It counts even if the seat is released again later,
+because a reader may have seen the wrong state.
 """
 
 from collections.abc import Sequence
@@ -34,9 +35,9 @@ class NaiveState(StrEnum):
 
 
 class NaiveWrite(NamedTuple):
-    """The state of a call after an event, and whether the event was a ghost write.
+    """A call's state after an event, and whether that event was a ghost write.
 
-    `call_id` and `state` are None if the line is no event. `state` is also None before the first write.
+    `call_id` and `state` are None for an unparsable line. `state` is also None before the first write.
     """
 
     call_id: str | None
@@ -52,19 +53,14 @@ _RESULTS = {
 
 
 class LastWriter:
-    """The planner without epochs. It only needs the kind of an event and its outcome, which a decision has too.
-
-    It holds the state of every call_id that it has seen.
-    """
+    """Tracks the naive state of every call seen. It can be fed from events or from decisions."""
 
     def __init__(self) -> None:
         self.states: dict[str, NaiveState] = {}
-        """The newest state of each call."""
         self._released: set[str] = set()
         """Calls that were released and not opened again."""
 
     def hear(self, call_id: str, event: EventType, outcome: Outcome | None) -> NaiveWrite:
-        """Take an event and return the state after it."""
         wrote = _written_by(event, outcome)
         ghost = wrote is NaiveState.HELD and call_id in self._released
         if wrote is NaiveState.OPEN:
@@ -77,7 +73,7 @@ class LastWriter:
 
 
 def last_writer(events: Sequence[Event | None]) -> list[NaiveWrite]:
-    """The state after each event. None stands for a line that is no event."""
+    """Return the state after each event. A None event represents an unparsable line."""
     planner = LastWriter()
     return [NaiveWrite(None, None, False) if event is None else _heard(planner, event) for event in events]
 
@@ -104,5 +100,4 @@ def _written_by(event: EventType, outcome: Outcome | None) -> NaiveState | None:
 
 
 def is_broken(writes: Sequence[NaiveWrite]) -> bool:
-    """Whether there was a ghost write at any time."""
     return any(write.ghost for write in writes)

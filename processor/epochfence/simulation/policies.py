@@ -1,16 +1,15 @@
-"""Compares four policies on the same calls: their costs, and the state of the world afterwards.
+"""A discrete-event simulation that compares four timeout policies, for `epochfence simulate --policies`.
 
-| policy | decided by | the planner |
-|---|---|---|
-| last writer | `last_writer.LastWriter` | writes RELEASED at its deadline and has the call compensated at once |
-| reject and compensate | the fold, `COMPENSATE` | asks for a fence at its deadline, and acts only on decisions |
-| replay | the fold, `REPLAY` | the same. The next epoch sends the call again |
-| wait | the fold | never asks |
+| policy | when a call's deadline passes, the caller (the *planner*) ... |
+|---|---|
+| last writer | marks it released and compensates immediately, without epochs |
+| reject and compensate | sends a Timeout; the processor fences the epoch and dispatches a compensation |
+| replay | sends a Timeout; the processor fences the epoch and dispatches the call again |
+| wait | does nothing |
 
-An effect appears when the tool runs, and a compensation removes the effect that it finds. A tool that honours its
-idempotency key has one effect for each call, however often it runs. Another tool has one effect for each run. The
-compensator is not final, so the fenced calls have `orphans = COMPENSATE`. A reader gets each decision after
-`DECISION_MS`.
+The last three use the production state machine. A tool that honours its idempotency key has one effect per call, and
+any other has one per run. A compensation removes existing effects but cannot block later ones, so fenced calls use
+`Orphans.COMPENSATE` to undo those too.
 """
 
 import heapq
@@ -31,65 +30,57 @@ from epochfence.simulation.last_writer import LastWriter, NaiveState
 from epochfence.wire.schemas import TOPIC_OF_EVENT
 
 # ---- the workload -----------------------------------------------------------------------------------------------
-# All random values come from one seed before the run. The k-th execution of a call is the same in every policy, so that
-# the policies differ only by their rules. Python promises that `random()` is the same in every version, so all
-# distributions here use only that.
+# Everything is sampled up front from one seed, so the k-th execution of a call is identical under every policy. The
+# distributions are built on `random()` alone, the only method whose output is stable across Python versions.
 
 
 MAX_EXECUTIONS = 8
-"""The most executions of a call: as many as a call has epochs by default."""
+"""Tool runs sampled per call. Equals the default `max_epochs`."""
 MAX_COMPENSATIONS = 16
 LONGEST_MS = 600_000
-"""The longest time in the simulation, because the distribution has no limit."""
+"""Caps samples from the unbounded distributions."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """The distributions. Times are in ms, chances between 0 and 1."""
+    """Parameters of the workload. Durations are lognormal, and rates are probabilities."""
 
     between_calls_ms: int = 20
     deadline_ms: int = 2_000
-    """When the planner asks for the fence, from the dispatch on."""
+    """Measured from the dispatch."""
     typical_ms: int = 400
-    """The median time of an execution (lognormal)."""
     spread: float = 0.6
-    """The standard deviation of the logarithm of this time."""
+    """The standard deviation of the logarithm of each duration."""
     tail_chance: float = 0.05
-    """The chance that an execution or its answer takes a time from the tail instead: a Pareto distribution."""
+    """How often an execution or its response gets an extra Pareto-distributed delay."""
     tail_from_ms: int = 1_000
     tail_index: float = 1.2
     answer_ms: int = 20
-    """The median time of an answer on its way."""
     compensation_ms: int = 200
-    """The median time of a compensation."""
     failure_chance: float = 0.03
     lost_chance: float = 0.005
-    """The chance that a request is lost. It then has no effect and no answer."""
+    """A lost request has neither an effect nor a result."""
     duplicate_chance: float = 0.02
     compensation_failure_chance: float = 0.02
 
 
 class SimulatedToolRun(NamedTuple):
-    """One run of the tool."""
-
     effect_after_ms: int
     """The time from the request to the effect."""
     answer_after_ms: int
-    """The time from the effect until the planner, or the topic, has the answer."""
+    """The time from the effect to the delivery of the result."""
     fails: bool
     lost: bool
     duplicated: bool
 
 
 class SimulatedUndo(NamedTuple):
-    """One run of the compensator."""
-
     answer_after_ms: int
     fails: bool
 
 
 class CallDraw(NamedTuple):
-    """All random values of a call."""
+    """The pre-sampled random values of one call."""
 
     starts_ms: int
     executions: tuple[SimulatedToolRun, ...]
@@ -97,7 +88,6 @@ class CallDraw(NamedTuple):
 
 
 def workload(seed: int, calls: int, shape: Shape) -> list[CallDraw]:
-    """The calls of a seed, in the order of their starts."""
     random = Random(seed)
     return [
         CallDraw(
@@ -148,8 +138,6 @@ DECISION_MS = 30
 
 
 class Approach(StrEnum):
-    """The four policies."""
-
     LAST_WRITER = "last writer"
     COMPENSATE = "reject and compensate"
     REPLAY = "replay"
@@ -157,7 +145,7 @@ class Approach(StrEnum):
 
 
 class Measured(NamedTuple):
-    """The results of a policy. Times are in ms."""
+    """The results of one policy. The field names are part of the JSON output."""
 
     approach: Approach
     tool_honours_key: bool
@@ -165,7 +153,7 @@ class Measured(NamedTuple):
     ghosts: int
     """Calls with a ghost write: a success was recorded after the call had been released."""
     contradictions: int
-    """Calls whose outcome contradicts the effects in the world, without a warning."""
+    """Calls whose recorded outcome silently disagrees with their real effects."""
     double_effects: int
     """Calls that had two effects at the same time."""
     tool_runs: int
@@ -181,21 +169,20 @@ class Measured(NamedTuple):
 
 @dataclass(slots=True)
 class _SimulatedCall:
-    """The state of a call in the world."""
+    """Ground truth and counters for one call."""
 
     number: int
     draw: CallDraw
     honours_key: bool
     effects: int = 0
     landed: bool = False
-    """Whether the call ever had an effect under its key."""
     doubled: bool = False
     released: bool = False
     ghost: bool = False
     tool_runs: int = 0
     compensations: int = 0
     done: dict[str, str] = field(default_factory=dict)
-    """The finished keys of the compensator, with the execution that finished each."""
+    """The compensator's deduplication table: idempotency key -> id of the execution that succeeded."""
     outcome_ms: int | None = None
 
     @property
@@ -203,7 +190,6 @@ class _SimulatedCall:
         return str(self.number)
 
     def land(self) -> None:
-        """The tool has its effect."""
         if self.honours_key and self.landed:
             return
         self.landed = True
@@ -211,13 +197,12 @@ class _SimulatedCall:
         self.doubled |= self.effects > 1
 
     def end(self, now_ms: int) -> None:
-        """Note the first time that the planner knows the outcome."""
         if self.outcome_ms is None:
             self.outcome_ms = now_ms - self.draw.starts_ms
 
 
 class _Clock:
-    """Runs actions in the order of their times. For equal times the first one requested runs first."""
+    """A virtual-time scheduler. Ties run in the order they were scheduled."""
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -235,7 +220,7 @@ class _Clock:
 
 
 Answered = Callable[[Outcome, str], None]
-"""Gets an outcome and its execution."""
+"""Called with the outcome and the execution id."""
 
 
 class _SimulatedWorld:
@@ -245,7 +230,6 @@ class _SimulatedWorld:
         self.clock = clock
 
     def run_tool(self, call: _SimulatedCall, answered: Answered) -> None:
-        """Run the next execution of the call."""
         execution = call.draw.executions[min(call.tool_runs, len(call.draw.executions) - 1)]
         call.tool_runs += 1
         name = f"tool-{call.tool_runs}"
@@ -262,7 +246,7 @@ class _SimulatedWorld:
         self.clock.after(execution.effect_after_ms, ran)
 
     def compensate(self, call: _SimulatedCall, key: str, answered: Answered) -> None:
-        """Remove the effect, unless the key is already finished."""
+        """Remove the call's effects, or repeat the earlier OK if this key has already succeeded."""
         if key in call.done:
             self.clock.after(1, lambda: answered(Outcome.OK, call.done[key]))
             return
@@ -280,7 +264,7 @@ class _SimulatedWorld:
 
 
 class _LastWriterPlanner:
-    """Sends at once, compensates at its deadline, and writes the state of every event."""
+    """Runs the tool directly, compensates at the deadline, and lets every event overwrite the state."""
 
     def __init__(self, clock: _Clock, world: _SimulatedWorld, shape: Shape) -> None:
         self._clock = clock
@@ -316,12 +300,11 @@ class _LastWriterPlanner:
         call.ghost |= self._writer.hear(call.call_id, EVENT_TYPES[kind], outcome).ghost
 
     def contradicts(self, call: _SimulatedCall) -> bool:
-        """Whether the last written state contradicts the world."""
         return call.effects != (self._writer.states[call.call_id] is NaiveState.HELD)
 
 
 class _FencedPlanner:
-    """Sends events, and acts only on decisions of the fold."""
+    """Sends events to an in-memory processor and acts only on its decisions."""
 
     def __init__(
         self, clock: _Clock, world: _SimulatedWorld, shape: Shape, policy: Policy, asks_at_deadline: bool
@@ -343,7 +326,7 @@ class _FencedPlanner:
         self._say(call, ToolCall("", call.call_id, "t", None, key, deadline_ms, policy, orphans, 8, "g", "p", now_ms))
 
     def _say(self, call: _SimulatedCall, event: Event) -> None:
-        """Decide an event now. `DECISION_MS` later its decision is read, and its dispatch is sent."""
+        """Decide the event now and deliver the decision after DECISION_LATENCY_MS."""
         topic = TOPIC_OF_EVENT[type(event)]
         at = Input(topic, 0, self._offset, self._clock.now_ms, "")
         self._offset += 1
@@ -376,7 +359,7 @@ class _FencedPlanner:
             self._say(call, Timeout("", call.call_id, dispatch.epoch, dispatch.incarnation, Cause.DEADLINE, "p", 0))
 
     def contradicts(self, call: _SimulatedCall) -> bool:
-        """Whether the commit contradicts the world and the call is neither unsettled nor escalated."""
+        """Return whether the committed outcome disagrees with the real effects without the call being flagged."""
         record = self._partition.calls[call.call_id]
         if record.unsettled or record.status is Status.ESCALATED or record.committed_epoch is None:
             return False
@@ -399,7 +382,7 @@ SIDES = (
     (Approach.REPLAY, False),
     (Approach.WAIT, True),
 )
-"""The policies, each with whether the tool honours its key. Only a replay needs that."""
+"""(policy, whether the tool honours its idempotency key). The key only matters for replay."""
 
 
 def side_by_side(seed: int, calls: int, shape: Shape | None = None) -> list[Measured]:
@@ -442,7 +425,7 @@ def measure(draws: Sequence[CallDraw], shape: Shape, approach: Approach, tool_ho
 
 
 def _quantile(sorted_ms: Sequence[int], part: float) -> int | None:
-    """The smallest value that is not below this part of all values."""
+    """Return the nearest-rank quantile."""
     if not sorted_ms:
         return None
     return sorted_ms[math.ceil(part * len(sorted_ms)) - 1]
@@ -466,7 +449,7 @@ _COLUMNS = (
 
 
 def narrow(measured: Sequence[Measured], width: int) -> list[str]:
-    """The results in lines of at most `width` characters: each policy, and its numbers below it with their names."""
+    """Format the results as a wrapped list, for terminals too narrow for the table."""
     lines = []
     for one in measured:
         _, _, _, *numbers = one
@@ -476,7 +459,6 @@ def narrow(measured: Sequence[Measured], width: int) -> list[str]:
 
 
 def table(measured: Sequence[Measured]) -> list[str]:
-    """The results as a table: a line with the names of the columns, and a line for each policy."""
     lines = [
         "".join(f"{name:<{width}}" if at == 0 else f"{name:>{width}}" for at, (name, width) in enumerate(_COLUMNS))
     ]
@@ -498,7 +480,6 @@ LEGEND = (
 
 
 def named(one: Measured) -> str:
-    """The name of the policy, with the behaviour of the tool if that matters."""
     if one.approach is not Approach.REPLAY:
         return one.approach
     if one.tool_honours_key:

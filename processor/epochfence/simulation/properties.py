@@ -1,8 +1,11 @@
-"""Checks the properties of events and decisions without the fold.
+"""An independent oracle that checks a trace's decisions against the protocol's safety properties.
 
-It reads the events and the decisions, as any reader of the log can. For each call it remembers the earlier decisions
-and their result in the world: which dispatches were sent, and whether an effect exists or was undone. It does not know
-the fold's rows or records.
+It sees only events and decisions, like any reader of the log, and tracks each call without using the processor's state
+machine. Terms:
+- *incarnation*: the offset that opened a call. It distinguishes reuses of a call_id.
+- *fence*: advancing the live epoch, after which results of older epochs are rejected.
+- *orphan*: a possible effect, reported by a rejected result, that no commit accounts for.
+- *clean-up*: a further compensation that undoes an orphan. The call is *unsettled* until it succeeds.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,10 +29,11 @@ from epochfence.protocol.vocabulary import (
 REMEMBERED_ORPHANS = 32
 
 Commit = tuple[int, CommittedBy, Outcome, int]
+"""(epoch, committed_by, outcome, seq)"""
 
 
 class Failure(NamedTuple):
-    """A broken property. `number` is the event's offset: its line, counted from 0."""
+    """A property violation. `number` is the event's offset, which is its 0-based line index."""
 
     number: int
     why: str
@@ -40,7 +44,7 @@ class Failure(NamedTuple):
 
 @dataclass(slots=True)
 class _Life:
-    """The facts about a call (a call_id in one incarnation) that the check remembers."""
+    """The state of one incarnation of a call, as reconstructed from its decisions."""
 
     incarnation: int | None
     live_epoch: int
@@ -49,14 +53,13 @@ class _Life:
     max_body_bytes: int
     max_epochs: int = 0
     clean_up_wanted: bool = False
-    """Whether the call has orphans = COMPENSATE."""
     dispatched: set[tuple[Action, int]] = field(default_factory=set)
-    """The dispatches of the call. Only their answers may count."""
+    """(action, epoch) of each dispatch. Only replies to these may commit."""
     commit: Commit | None = None
     settled_epoch: int | None = None
     unsettled: bool = False
     orphan_epoch: int | None = None
-    """The live epoch when the newest orphan came."""
+    """The live epoch when the latest orphan arrived."""
     orphans: list[tuple[str, Outcome]] = field(default_factory=list)
     compensation_key: str | None = None
     key_first_epoch: int = 0
@@ -64,17 +67,15 @@ class _Life:
 
     @property
     def released(self) -> bool:
-        """Whether a compensation was sent, which undoes the effect."""
         return self.compensation_key is not None
 
     @property
     def held(self) -> bool:
-        """Whether the effect exists and belongs to the commit."""
         return self.commit is not None and self.commit[1:3] == (CommittedBy.RESULT, Outcome.SUCCESS)
 
     @property
     def closed(self) -> bool:
-        """Whether the call may be forgotten, because it is neither in flight nor unsettled."""
+        """Whether the call is neither in flight nor unsettled, and so may expire."""
         if self.status is Status.CANCELLED:
             return True
         done = self.commit is not None and self.live_epoch in (self.commit[0], self.settled_epoch)
@@ -87,10 +88,10 @@ def check(
     max_body_bytes: int = Parameters().max_body_bytes,
     offsets: Sequence[int] = (),
 ) -> list[Failure]:
-    """The broken properties in order. The list is empty if all is well.
+    """Return all violations in trace order.
 
-    `events` are the trace's events, with None for a line that is no event. If a Result or Compensation has no
-    incarnation in the trace, it has −1 here, which means the call's incarnation.
+    `events` has None for each unparsable line. An incarnation of -1 means that the trace omitted it, and matches the
+    call's current one.
     """
     if len(events) != len(decisions):
         return [Failure(len(decisions), f"{len(events)} events have {len(decisions)} decisions")]
@@ -143,7 +144,7 @@ def _about_no_record(life: _Life | None, event: Event | None, decision: Decision
 
 
 def _begun(event: Event, decision: Decision, max_body_bytes: int) -> tuple[_Life, list[str]]:
-    """Begin a call: a ToolCall opened it, or an earlier Timeout cancelled it."""
+    """Check a call's first decision (an open, or a cancellation by an early Timeout). Return state and violations."""
     life = _Life(decision.incarnation, decision.live_epoch, decision.status or Status.INFLIGHT, 1, max_body_bytes)
     _note_dispatch(life, decision.dispatch)
     if type(event) is ToolCall:
@@ -178,7 +179,7 @@ def _tells_of_effect(event: Event) -> bool:
     return type(event) is Result and event.outcome in (Outcome.SUCCESS, Outcome.UNKNOWN)
 
 
-# ---- the properties: each returns the fault of a decision about a life, or None ----------------------------------
+# ---- properties: each returns a violation message or None ------------------------------------------------------------
 
 Rule = Callable[[_Life, Event, Decision], str | None]
 
@@ -330,6 +331,7 @@ def _is_operators(event: Event) -> bool:
 
 
 def _keys_repeat(life: _Life, event: Event, decision: Decision) -> str | None:
+    """The idempotency key of compensations must change if and only if there is a new effect to undo."""
     dispatch = decision.dispatch
     if dispatch is None or dispatch.action is not Action.COMPENSATE or life.compensation_key is None:
         return None
@@ -363,7 +365,6 @@ def _is_ok_under_key(life: _Life, event: Event) -> bool:
 
 
 def event_execution(event: Event) -> str | None:
-    """The execution that an answer names; None for other events."""
     if type(event) is Result or type(event) is Compensation:
         return event.execution_id
     return None
@@ -383,10 +384,10 @@ RULES: tuple[Rule, ...] = (
     _keys_repeat,
     _double_compensation_is_named,
 )
-"""The properties of a decision about a call, in the order of their report."""
+"""Applied to every decision after a call's first, in reporting order."""
 
 
-# ---- the state after a decision ----------------------------------------------------------------------------------
+# ---- state updates ---------------------------------------------------------------------------------------------------
 
 
 def _learn(life: _Life, event: Event, decision: Decision) -> None:

@@ -1,11 +1,14 @@
-"""A model of the seal that is small enough to try every order (protocol.md, *The seal*).
+"""A small model of Kafka transactions for model-checking the seal protocol (docs/protocol.md, *The seal*).
 
-A slot decides two partitions, one transaction after another. The cluster uses the first version of Kafka's transaction
-protocol, in which a late EndTxn ends the producer's open transaction. The cluster and the slot are models. The readers
-use the production code of the seal. seal_orders.py runs the model.
+In version 1 of Kafka's transaction protocol, a delayed EndTxn ends whichever transaction its producer has open, which
+can expose half of one. So a decision is valid only once a following checkpoint *seals* it, and is otherwise *void*.
 
-Inputs are numbers from 1 on. Inputs with the same `input % CALLS` belong to one call, and its record is a hash of their
-decisions. Two decisions about one input always differ, as they may after another merge order.
+`ModelCluster` models the brokers. `ModelSlot` models a processor that owns two partitions, each with a decision log and
+a compacted state table. `ReaderChecks` verifies what consumers see, using the production `Seal`. seal_orders.py injects
+the faults.
+
+Inputs are integers from 1, and belong to the call `input % CALL_COUNT`. A call's state is a hash of its decisions.
+Deciding an input again always gives a different decision, as it may in production when topics merge in another order.
 """
 
 from __future__ import annotations
@@ -21,27 +24,27 @@ from epochfence.protocol.seal import Head, Seal
 CALLS = 4
 PARTITIONS = "01"
 OFFSETS = "offsets"
-"""The group's offsets are one more partition in a transaction."""
+"""The consumer group's offsets, modelled as one more partition in the transaction."""
 
 
 class ProducerFencedError(Exception):
-    """Another producer has the transactional id, or the coordinator refuses for good. The process leaves."""
+    """A fatal producer error, such as a newer producer with the same transactional id. The process must exit."""
 
 
 class AbortableError(Exception):
-    """The cluster does not take a write. The transaction is to be aborted."""
+    """The cluster rejected a write, and the transaction must be aborted."""
 
 
 class RefusedError(Exception):
-    """The slot refuses to start on this log."""
+    """The slot cannot recover from this log."""
 
 
 class WrongError(Exception):
-    """A property does not hold."""
+    """A safety property is violated."""
 
 
 class ModelCheckpoint(NamedTuple):
-    """`next_input`: the first one not decided. `chain` stands for the hash over the decisions."""
+    """`chain` is the hash of all decisions so far, and `continues` the previous checkpoint's `chain`."""
 
     seq: int
     next_input: int
@@ -53,7 +56,7 @@ START = ModelCheckpoint(0, 1, 1, 0)
 
 
 class ModelDecision(NamedTuple):
-    """`attempt` tells two decisions of one input apart."""
+    """`attempt` distinguishes repeated decisions about the same input."""
 
     seq: int
     input: int
@@ -62,17 +65,16 @@ class ModelDecision(NamedTuple):
 
 
 def fold(calls: dict[int, int], decision: ModelDecision) -> None:
-    """The records after one more decision."""
     call = decision.input % CALLS
     calls[call] = hash((calls.get(call, 0), decision.input, decision.attempt))
 
 
 Reader = Callable[[ModelDecision], list[ModelDecision]]
-"""Takes the next decision of a partition, and returns the run that it seals."""
+"""Consumes a partition's next decision and returns the decisions that it seals."""
 
 
 def production_reader(head: ModelCheckpoint | None) -> Reader:
-    """A reader that begins after this checkpoint, or at an unknown one."""
+    """Create a reader that starts after the checkpoint `head` (None if unknown)."""
     seal: Seal[ModelDecision] = Seal(None if head is None else Head(head.seq, _as_stored(head).chain.decisions))
     return lambda one: seal.take(one, one.seq, None if one.checkpoint is None else _as_stored(one.checkpoint))
 
@@ -85,37 +87,33 @@ def _as_stored(checkpoint: ModelCheckpoint) -> stored.Checkpoint:
 
 
 class Rules(NamedTuple):
-    """The rules of *The seal*. Each can be left out."""
+    """The protocol's safeguards. Tests disable them one at a time to show that each is necessary."""
 
     seal: bool = True
-    """A decision counts only if a checkpoint seals it."""
+    """Readers deliver only sealed decisions."""
     reader: Callable[[ModelCheckpoint | None], Reader] = production_reader
-    """Makes a reader, which applies the rules about void decisions."""
     take_over: bool = True
-    """The slot takes a new producer after an abort."""
     read_again: bool = True
-    """The partitions are read from the log after an abort."""
     offsets_name_a_checkpoint: bool = True
-    """Without it: offsets beyond the last sealed decision are taken for a loss."""
+    """Detect loss by the checkpoint seq stored with the group's offsets, rather than by the offsets themselves."""
     refuse_a_loss: bool = True
-    """Without it: offsets are not looked at."""
     take_checkpoint_away: bool = True
-    """A write to the table begins without a checkpoint."""
+    """Delete the table's checkpoint before writing rows, so that a partial write leaves none."""
     compare_checkpoint: bool = True
-    """A table counts only at a checkpoint that a sealed decision carries."""
+    """Trust the table only if its checkpoint matches that of a sealed decision."""
     position_at_checkpoint: bool = True
-    """A reader keeps no position between two checkpoints."""
+    """Readers save their position only at checkpoints."""
     look_on: bool = True
-    """A look-up reads on to the checkpoint, and the last copy counts."""
+    """A lookup by seq continues to the next checkpoint and uses the last copy of that seq."""
     offsets_first_and_last: bool = True
-    """The offsets go into a transaction before its first record and again after its last one."""
+    """Send the group's offsets both before the transaction's first record and after its last."""
 
 
 ALL = Rules()
 
 
 def sealed(rules: Rules, log: Sequence[ModelDecision], head: ModelCheckpoint | None = None) -> list[ModelDecision]:
-    """The decisions that a reader acts on. `head` is the checkpoint before them, if the reader knows it."""
+    """Return the decisions that a reader delivers. `head` is the preceding checkpoint, if known."""
     if not rules.seal:
         return list(log)
     take = rules.reader(head)
@@ -137,7 +135,7 @@ class Producer:
 
 
 class ModelCluster:
-    """Partitions, each a list of [producer, value, open | commit | abort], and the transaction coordinator."""
+    """The transaction coordinator and the logs. A log entry is `[producer, value, "open" | "commit" | "abort"]`."""
 
     def __init__(self, *, verifies: bool = True) -> None:
         self.verifies = verifies
@@ -146,12 +144,12 @@ class ModelCluster:
         self.logs: dict[str, list[list[Any]]] = {name: [] for name in (*names, OFFSETS)}
         self.producers: dict[str, Producer] = {}
         self.generation = 0
-        """The group's generation. It grows when partitions go to another slot."""
+        """The consumer group generation, incremented by each rebalance."""
         self.markers = 0
-        """The number of written markers. Only a marker makes records visible."""
+        """Visibility changes only when a transaction marker is written."""
 
     def take_over(self, name: str) -> int:
-        """InitProducerId: end what is open, and fence the producer before."""
+        """InitProducerId: abort any open transaction, fence the previous producer and return the new epoch."""
         producer = self.producers.setdefault(name, Producer())
         self._finish(producer)
         if producer.state == "ongoing":
@@ -167,14 +165,14 @@ class ModelCluster:
         return self.producers[name]
 
     def add(self, name: str, epoch: int, partitions: list[str]) -> None:
-        """AddPartitionsToTxn. It is repeated while markers of the last transaction are missing."""
+        """AddPartitionsToTxn. Clients retry it until the previous transaction's markers are written."""
         producer = self._of(name, epoch)
         self._finish(producer)
         producer.state = "ongoing"
         producer.partitions += [one for one in partitions if one not in producer.partitions]
 
     def write(self, name: str, epoch: int, partition: str, value: Any) -> None:
-        """Produce. A partition without an open transaction first asks the coordinator."""
+        """Produce. With verification, a transaction's first write to a partition is checked by the coordinator."""
         producer = self._of(name, epoch)
         log = self.logs[partition]
         if self.verifies and not any(entry[0] is producer and entry[2] == "open" for entry in log):
@@ -184,7 +182,7 @@ class ModelCluster:
         log.append([producer, value, "open"])
 
     def end(self, name: str, epoch: int, how: str, *, at_once: bool = True) -> None:
-        """EndTxn. Repeated, it is answered as the first time. `at_once` False: the markers come one by one."""
+        """EndTxn, which is idempotent. Without `flush_markers`, the caller drives `write_next_marker`."""
         producer = self._of(name, epoch)
         if producer.state == "ongoing":
             self._decide(producer, how)
@@ -197,7 +195,6 @@ class ModelCluster:
         producer.state, producer.unmarked, producer.partitions = how, producer.partitions, []
 
     def mark(self, name: str) -> None:
-        """Write one marker that is missing."""
         producer = self.producers[name]
         if producer.unmarked:
             self.markers += 1
@@ -211,7 +208,6 @@ class ModelCluster:
             self.mark(name)
 
     def visible(self, partition: str) -> list[Any]:
-        """Read committed: up to the first open transaction."""
         found = []
         for _, value, state in self.logs[partition]:
             if state == "open":
@@ -221,7 +217,7 @@ class ModelCluster:
         return found
 
     def wait_for(self, partition: str) -> list[Any]:
-        """The visible records after all open transactions have timed out. A timeout fences the producer."""
+        """Time out the partition's open transactions, fencing their producers, and then read it."""
         for name, producer in self.producers.items():
             if any(entry[0] is producer and entry[2] == "open" for entry in self.logs[partition]):
                 self.take_over(name)
@@ -231,7 +227,7 @@ class ModelCluster:
 
 
 def rows_of(table: list[tuple[Any, Any]]) -> dict[Any, Any]:
-    """A compacted topic: the newest value of each key."""
+    """Return the latest value of each key, without tombstones."""
     return {key: value for key, value in dict(table).items() if value is not None}
 
 
@@ -239,7 +235,7 @@ def rows_of(table: list[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 class CommittedState(NamedTuple):
-    """The state of a partition after its last commit. `lacks`: calls whose records the table does not have."""
+    """A partition's state at its last commit. `dirty_calls` have changes not yet written to the table."""
 
     last: ModelCheckpoint
     calls: dict[int, int]
@@ -247,7 +243,7 @@ class CommittedState(NamedTuple):
 
 
 class Slot:
-    """One process. `states` is what it has in memory."""
+    """One processor process, whose `name` is its transactional id. `states` is its in-memory state."""
 
     attempts = 0
 
@@ -274,7 +270,8 @@ class Slot:
             calls = self._calls(log, rows_of(table))
             wanted: dict[Any, Any] = dict(calls)
             wanted["checkpoint"] = last
-            if rows_of(table) != wanted:  # complete it, in a transaction of its own
+            # Repair the table, modelled as a separate atomic transaction.
+            if rows_of(table) != wanted:
                 rows = dict.fromkeys(rows_of(table)) | wanted
                 self.cluster.logs["table" + number] += [[None, row, "commit"] for row in rows.items()]
             self.states[number] = CommittedState(last, calls, frozenset())
@@ -287,7 +284,7 @@ class Slot:
             raise RefusedError("decisions were lost")
 
     def _calls(self, log: list[ModelDecision], rows: dict[Any, Any]) -> dict[int, int]:
-        """The records from the table and the newer decisions. If the table does not count, from all decisions."""
+        """Apply newer decisions on top of the table, or replay the entire log if the table is not trusted."""
         stands: ModelCheckpoint | None = rows.pop("checkpoint", None)
         believed = stands is not None
         if self.rules.compare_checkpoint:
@@ -299,7 +296,7 @@ class Slot:
         return calls
 
     def transaction(self, counts: Sequence[int], tables: str) -> dict[str, list[Any]]:
-        """The records of a transaction, by partition. `counts` has the number of inputs for each partition."""
+        """Decide `input_counts[i]` inputs in partition i, and return the records to write, keyed by log name."""
         Slot.attempts += 1
         writes: dict[str, list[Any]] = {}
         self.next: dict[str, CommittedState] = {}
@@ -329,8 +326,11 @@ class Slot:
         return writes
 
     def steps(self, writes: dict[str, list[Any]], order: str, offsets: str) -> list[tuple[str, Any]]:
-        """The requests of that transaction. `order` of the partitions: up, down or together; `offsets` first, last or
-        both."""
+        """Return the transaction's requests as `(request_type, payload)` pairs.
+
+        `write_order` is "up" or "down" (partition by partition) or "together" (interleaved). `offsets_position` is
+        "first", "last" or "both".
+        """
         place = {number: (self.next[number].last.next_input, self.states[number].last.seq) for number in PARTITIONS}
         commit_offsets = [("add", [OFFSETS]), ("write", (OFFSETS, place))]
         records: list[tuple[str, Any]] = []
@@ -345,7 +345,6 @@ class Slot:
         return [*first, *records, *last, ("end", "commit")]
 
     def do(self, step: str, what: Any) -> None:
-        """Send one request."""
         if step == "add":
             self.cluster.add(self.name, self.epoch, what)
         elif step == "end":
@@ -357,7 +356,7 @@ class Slot:
             self.cluster.write(self.name, self.epoch, *what)
 
     def abort(self) -> None:
-        """Abort. The memory has the state of the last commit. The log may have more."""
+        """Abort the transaction. A delayed commit may have left the log ahead of the in-memory state."""
         self.cluster.end(self.name, self.epoch, "abort")
         if self.rules.take_over:
             self.epoch = self.cluster.take_over(self.name)
@@ -365,11 +364,11 @@ class Slot:
             self.restore()
 
 
-# ---- readers, and what must hold ---------------------------------------------------------------------------------
+# ---- safety properties -----------------------------------------------------------------------------------------------
 
 
 class Readers:
-    """Look at the log whenever something becomes visible. Raise WrongError."""
+    """Checks the log from a consumer's point of view, and raises WrongError on a violation."""
 
     def __init__(self, cluster: ModelCluster, rules: Rules) -> None:
         self.cluster = cluster
@@ -377,10 +376,10 @@ class Readers:
         self.markers = -1
         self.acted_on: dict[str, list[ModelDecision]] = {number: [] for number in PARTITIONS}
         self.positions: dict[str, set[tuple[int, int]]] = {number: set() for number in PARTITIONS}
-        """(records read, decisions acted on) when a reader stopped."""
+        """(records read, decisions delivered) at each point where a reader could have stopped."""
 
     def look(self) -> None:
-        """Let every reader read the visible decisions."""
+        """Run all checks if new records may have become visible."""
         if self.markers == self.cluster.markers:
             return
         self.markers = self.cluster.markers
@@ -408,7 +407,7 @@ class Readers:
                 positions.add((read, acted_on))
 
     def _look_up(self, log: list[ModelDecision], counts: list[ModelDecision]) -> None:
-        """A search by halves may come upon any copy of a decision."""
+        """Check a lookup from every position, since a binary search may land on any copy of a seq."""
         for begin, found in enumerate(log):
             wanted = None
             if found.seq <= len(counts):
@@ -428,7 +427,7 @@ class Readers:
         return newest
 
     def compare(self, slot: Slot) -> None:
-        """If no transaction is open, the slot's memory must agree with the readers."""
+        """Check that the slot's in-memory state matches the sealed log, unless a transaction is open."""
         self.look()
         if any(state == "open" for log in self.cluster.logs.values() for _, _, state in log):
             return

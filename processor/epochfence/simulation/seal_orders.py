@@ -1,4 +1,11 @@
-"""Tries each point at which a late EndTxn can arrive, and each fault after it, on the model in seal_model.py."""
+"""Fault schedules for the Kafka transaction model in seal_model.py.
+
+A delayed EndTxn request can end its producer's *next* transaction halfway. The *seal* protocol must hide such partial
+transactions from readers. Two kinds of scenario test that, and raise `WrongError` (a property is violated) or
+`RefusedError` (recovery fails) otherwise:
+- `LateEndTxnScenario` enumerates when the request arrives, and whether an abort or crash follows.
+- `RebalanceScenario` randomly combines it with a rebalance between two *slots* (processor instances).
+"""
 
 from __future__ import annotations
 
@@ -25,29 +32,30 @@ _RACES = 20_000
 
 
 class ArrivalOrder(NamedTuple):
-    """Where the late request arrives, and what happens next. Steps are numbered from 0."""
+    """When the delayed EndTxn arrives and which fault follows. A step is the 0-based index of a request."""
 
     late: str
-    """The action that the late request asks for: "commit" or "abort"."""
+    """Either "commit" or "abort"."""
     at: int
-    """The step of the transaction before which it arrives."""
+    """The delayed request arrives just before this step."""
     marker_every: int
-    """The number of steps from one of its markers to the next. With 0 they come at once."""
+    """Steps between the transaction markers that it triggers, or 0 to write them all immediately."""
     order: str
     offsets: str
     tables: str
-    """Numbers of the partitions whose table the transaction writes."""
+    """The partitions whose state table is written, one digit each."""
     fault: str | None = None
-    """abort or crash."""
+    """One of "abort", "crash" or None."""
     fault_at: int = 0
 
 
 def every_order() -> Iterator[ArrivalOrder]:
-    """All orders for a transaction of five decisions."""
+    """Yield every schedule for a transaction of five decisions."""
     for late in ("commit", "abort"):
         for order in ("up", "down", "together"):
             for offsets in ("first", "last"):
                 for tables in ("", "0", "01"):
+                    # The number of requests in the transaction. "together" registers all partitions in one request.
                     steps = {"": 12, "0": 17, "01": 22}[tables] - 2 * (order == "together")
                     for at in range(steps):
                         for marker_every in (0, 1, 3):
@@ -58,7 +66,7 @@ def every_order() -> Iterator[ArrivalOrder]:
 
 
 class SlotHistory:
-    """Transactions of one slot, one of which meets the late request. Raises WrongError or RefusedError."""
+    """Runs one slot through several transactions, one of which is hit by the delayed EndTxn."""
 
     def __init__(self, order: ArrivalOrder, rules: Rules = ALL, *, verifies: bool = True) -> None:
         self.order = order
@@ -68,7 +76,6 @@ class SlotHistory:
         self.start()
 
     def start(self) -> None:
-        """The process begins, or begins again."""
         self.slot = Slot(self.cluster, self.rules)
         self.readers.compare(self.slot)
 
@@ -93,7 +100,7 @@ class SlotHistory:
         held: tuple[int, str] | None = None,
         fault: tuple[str | None, int] = (None, 0),
     ) -> None:
-        """Play the steps of one transaction, with the fault and the late request at their steps."""
+        """Run one transaction, injecting `late_request` (producer epoch, action) and `fault` (kind, step)."""
         slot = self.slot
         steps = slot.steps(slot.transaction(counts, tables), self.order.order, self.order.offsets)
         try:
@@ -129,8 +136,7 @@ class SlotHistory:
 
 
 class Race:
-    """Slot a stands still inside a transaction. Its partitions go to slot b; then a goes on. Meanwhile the late commit
-    arrives. All of it at random moments. Raises WrongError or RefusedError."""
+    """Slot a stalls mid-transaction, loses its partitions to slot b, and resumes, while a delayed commit arrives."""
 
     def __init__(self, seed: int, rules: Rules = ALL) -> None:
         self.chance = Random(seed)
@@ -138,10 +144,9 @@ class Race:
         self.cluster = ModelCluster()
         self.readers = Readers(self.cluster, rules)
         self.told: list[str] = []
-        """The steps so far."""
 
     def run(self) -> None:
-        """Run until b has decided some transactions alone, and has started again."""
+        """Interleave the two slots at random, then restart b and check its recovered state."""
         a = Slot(self.cluster, self.rules)
         for step in self._steps(a, (1, 1), "01"):
             a.do(*step)
@@ -177,7 +182,7 @@ class Race:
         return slot.steps(writes, chance.choice(("up", "down", "together")), offsets)
 
     def _go_on(self, slot: Slot, steps: list[Any]) -> list[Any]:
-        """Do the first step, and return the others."""
+        """Run the first step and return the remaining ones, or an empty list if the transaction aborts."""
         self._tell(slot.name, *steps[0])
         try:
             slot.do(*steps[0])
@@ -198,7 +203,6 @@ class Race:
 
 
 def failures(stories: Iterable[SlotHistory | Race]) -> Iterator[str]:
-    """The broken property of each story that fails."""
     for story in stories:
         try:
             story.run()
@@ -207,7 +211,7 @@ def failures(stories: Iterable[SlotHistory | Race]) -> Iterator[str]:
 
 
 class ExploredSeal(NamedTuple):
-    """The result of `explore_seal`. `broken` counts the orders and races for each broken property."""
+    """Counts of the schedules (`orders`) and rebalances (`races`) run. `broken` counts failures by message."""
 
     orders: int
     races: int
@@ -216,7 +220,7 @@ class ExploredSeal(NamedTuple):
 
 
 def explore_seal(most: int) -> ExploredSeal:
-    """Try the orders and the races, but not more than `most` of each."""
+    """Run at most `limit` evenly sampled schedules and at most `limit` random rebalances."""
     every = list(every_order())
     orders = every[:: math.ceil(len(every) / most)]
     races = range(min(most, _RACES))

@@ -1,4 +1,8 @@
-"""Runs a trace through the fold and through a planner without epochs, and checks the properties."""
+"""Run a trace (a list of JSON events) and report the result, for `epochfence simulate`.
+
+The trace goes through the real state machine (the *fold*), whose decisions are checked against the safety properties,
+and through a *naive* last-writer-wins baseline for comparison.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -22,23 +26,23 @@ MAX_FAILURES_TOLD = 5
 
 @dataclass(frozen=True, slots=True)
 class TraceResult:
-    """The result of a trace."""
+    """The decisions, baseline states and property violations of one trace."""
 
     trace: NamedTrace
     decisions: tuple[Decision, ...]
     naive: tuple[NaiveWrite, ...]
     failures: tuple[Failure, ...]
     not_events: tuple[tuple[int, str], ...]
-    """Lines that are no events, with the reason. They were decided UNDECODABLE."""
+    """(0-based line index, error) for each unparsable line."""
 
     @property
     def naive_broken(self) -> bool:
-        """Whether the planner without epochs made a ghost write (last_writer.py)."""
+        """Whether the baseline made a ghost write: it accepted a success after releasing the call."""
         return is_broken(self.naive)
 
 
 def simulate(trace: NamedTrace, control: Control | None = None, parameters: Parameters | None = None) -> TraceResult:
-    """Run one trace. A line that is no event gets a decision, as in `fold`, and the run continues."""
+    """Run one trace, optionally with the injected bug `control`. Unparsable lines are decided as UNDECODABLE."""
     parameters = parameters or Parameters()
     fold = line_fold(control, parameters)
     decisions = []
@@ -66,7 +70,7 @@ def simulate(trace: NamedTrace, control: Control | None = None, parameters: Para
 def _never_opened(
     events: Sequence[Event | None], decisions: Sequence[Decision], parameters: Parameters
 ) -> Iterator[Failure]:
-    """Calls that never opened because their ToolCall is wrong. The trace does not test them."""
+    """Report invalid or missing ToolCalls, which would otherwise let a trace pass vacuously."""
     opened = {decision.call_id for decision in decisions if decision.verdict is Verdict.OPEN}
     for event, decision in zip(events, decisions, strict=True):
         if type(event) is ToolCall and event.call_id not in opened:
@@ -78,7 +82,6 @@ def _never_opened(
 
 
 def report(run: TraceResult) -> list[str]:
-    """The lines that `epochfence simulate` prints about a run."""
     lines = (
         f"TRACE {run.trace.name}",
         "fenced=" + " | ".join(map(snapshot, run.decisions)),
@@ -96,7 +99,7 @@ def _in_words(failures: tuple[Failure, ...]) -> str:
 
 
 def snapshot(decision: Decision) -> str:
-    """A decision and the state after it as a short text: `REJECT STALE_EPOCH 7@0 live=2 COMPENSATING`."""
+    """Return a one-line summary such as `REJECT STALE_EPOCH 7@0 live=2 COMPENSATING`."""
     words: list[str] = [decision.verdict]
     if decision.reason is not Reason.NONE:
         words.append(decision.reason)
@@ -120,7 +123,6 @@ def _naive_snapshot(write: NaiveWrite) -> str:
 
 
 def as_json(run: TraceResult) -> dict[str, Any]:
-    """A run as JSON data: the decisions in the JSON form, without a clock's time."""
     return {
         "trace": run.trace.name,
         "sentence": run.trace.sentence,

@@ -1,7 +1,7 @@
-"""The built-in traces: short histories of a call, each with a sentence about it.
+"""The built-in traces of `epochfence simulate`, and loading of user-written ones.
 
-A trace is a list of lines in the JSON form that `epochfence fold` reads. Scripts depend on the names in `EIGHT` and on
-their order.
+A trace is a short sequence of events in JSON Lines. Most of these follow one seat reservation: the tool runs in epoch
+1, a timeout *fences* that epoch so that its result is rejected, and the compensation runs in epoch 2.
 """
 
 import json
@@ -16,7 +16,7 @@ _Line = dict[str, Any]
 
 
 class NamedTrace(NamedTuple):
-    """A name, a sentence about the trace, and its lines without line feeds."""
+    """A trace with its name and a short description (`sentence`). `lines` have no trailing newlines."""
 
     name: str
     sentence: str
@@ -29,24 +29,20 @@ def _trace(name: str, sentence: str, *events: _Line | str) -> NamedTrace:
 
 
 def _call(**more: Any) -> _Line:
-    """The line of the traces' ToolCall. `more` adds or replaces fields."""
     call = {"type": "tool_call", "call_id": "7", "tool": "reserve", "arguments": "seat 12", "timeout_ms": 1000}
     return {**call, **more}
 
 
 def _timeout(epoch: int, **more: Any) -> _Line:
-    """A Timeout of an epoch."""
     return {"type": "timeout", "call_id": "7", "epoch": epoch, "cause": "DEADLINE", **more}
 
 
 def _result(epoch: int | None, outcome: str = "SUCCESS", **more: Any) -> _Line:
-    """A Result of an epoch, by default a success."""
     payload = "seat 12 held" if outcome == "SUCCESS" else None
     return {"type": "result", "call_id": "7", "epoch": epoch, "outcome": outcome, "payload": payload, **more}
 
 
 def _compensation(epoch: int, outcome: str = "OK", **more: Any) -> _Line:
-    """A Compensation of an epoch, by default OK."""
     return {"type": "compensation", "call_id": "7", "epoch": epoch, "outcome": outcome, **more}
 
 
@@ -105,7 +101,7 @@ EIGHT = (
         _timeout(1),
     ),
 )
-"""The traces that `epochfence simulate` runs without an option, in this order."""
+"""Run by default. Scripts depend on these names and their order."""
 
 THREE_QUESTIONS = (
     _trace(
@@ -134,7 +130,6 @@ THREE_QUESTIONS = (
         _compensation(3, execution_id="a"),
     ),
 )
-"""Orders of events that readers of the protocol ask about."""
 
 FURTHER = (
     _trace(
@@ -320,13 +315,12 @@ FURTHER = (
         _compensation(2),
     ),
 )
-"""All other traces."""
 
 ALL = EIGHT + THREE_QUESTIONS + FURTHER
 
 
 def named(name: str) -> NamedTrace:
-    """The built-in trace with this name. A UsageError lists the names."""
+    """Return a built-in trace. Raises UsageError for an unknown name."""
     for trace in ALL:
         if trace.name == name:
             return trace
@@ -334,18 +328,17 @@ def named(name: str) -> NamedTrace:
 
 
 def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = False) -> NamedTrace:
-    """A trace from the lines of a file, read as `epochfence fold` reads them.
+    """Load a trace from the lines of a file.
 
-    Raises UsageError for a line that is not an event, with its number counted from 1. (`fold` decides such a line
-    UNDECODABLE. In a trace, a typo in a timeout would then remove the fence, and the trace could still pass.)
-    `allow_undecodable` accepts such lines.
+    Raises UsageError for an unparsable line unless `allow_undecodable` is set. Otherwise a typo could silently drop a
+    timeout, and the trace would still pass.
     """
     ended = (line if line.endswith(b"\n") else line + b"\n" for line in lines)
     return from_chunks(name, ended, allow_undecodable=allow_undecodable)
 
 
 def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool = False) -> NamedTrace:
-    """Read a trace from the bytes of a file, in pieces of any length. The whole trace is held in memory."""
+    """Like `from_file`, for byte chunks of any size. The entire trace is held in memory."""
     lines = []
     size = 0
     try:
@@ -381,9 +374,6 @@ def _no_events(lines: Iterable[bytes]) -> Iterator[tuple[int, str]]:
             yield number + 1, str(error)
 
 
-# ---- a template -------------------------------------------------------------------------------------------------
-
-
 TEMPLATE = """\
 {"type": "tool_call", "call_id": "order-17", "tool": "refund", "arguments": "EUR 12", "timeout_ms": 5000}
 {"type": "timeout", "call_id": "order-17", "epoch": 1, "cause": "DEADLINE"}
@@ -391,4 +381,4 @@ TEMPLATE = """\
 {"type": "compensation", "call_id": "order-17", "epoch": 2, "outcome": "OK", "execution_id": "b"}
 {"type": "result", "call_id": "order-17", "epoch": 1, "outcome": "SUCCESS", "payload": "refunded", "execution_id": "a"}
 """
-"""A trace to start from: the events of a planner, a gateway and a compensator, in the order of arrival."""
+"""A starter trace for users to edit."""

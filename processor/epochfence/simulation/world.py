@@ -1,9 +1,11 @@
-"""Simulates everything outside the processor for the explorer: the gateway, the compensator, and the world.
+"""The model checker's *world*: everything outside the processor.
 
-`moves` gives their possible next steps. Each step depends only on what the participant has read from the log and
-remembers. They keep the promises in docs/protocol.md. One promise can be broken on purpose, to see whether the protocol
-needs it. A crashed participant simply does not move, so a dispatch may wait for ever or be delivered again. The
-resource remembers the highest fence token only if the compensator is final.
+The *gateway* runs the tool, the *compensator* runs its undo, and both act on one resource. `iter_moves` yields every
+step they could take next. A crash is modelled as not moving, so a dispatch may wait forever or be redelivered.
+
+Participants keep the *promises* in docs/protocol.md, the protocol's assumptions about them. One can be broken on
+purpose to show that it is needed. For example, with a *final* compensator the resource tracks the highest epoch (fence
+token) it has seen and rejects older writes.
 """
 
 from collections.abc import Iterator
@@ -15,7 +17,7 @@ from epochfence.protocol.vocabulary import Orphans, Outcome, Policy
 
 
 class Promise(StrEnum):
-    """A promise of a participant, by its name for `--break`."""
+    """An assumption about a participant. The values are the arguments of `--break`."""
 
     FINAL = "final"
     FAILURE_HONEST = "failure-honest"
@@ -54,36 +56,33 @@ class ExplorationSettings:
     epochs: int = 3
     """max_epochs of the call."""
     duplicates: int = 1
-    """How many answers are delivered a second time."""
+    """How many replies may be delivered twice."""
     deliveries: int = 2
     """How often a dispatch may be delivered to its gateway or compensator."""
     operator_epochs: int = 1
-    """How many epochs an operator may raise beyond max_epochs."""
+    """How many epochs an operator may add beyond max_epochs."""
     hostile: int = 0
-    """How many events come from a sender that keeps no promise."""
+    """How many events may come from a sender that ignores the protocol."""
     broken: Promise | None = None
 
     def keeps(self, promise: Promise) -> bool:
-        """Whether the protocol relies on this promise with these settings, and it is kept."""
         return promise is not self.broken and promise in self.relied_on()
 
     def relied_on(self) -> tuple[Promise, ...]:
-        """The promises that the protocol relies on with these settings.
+        """Return the promises that the protocol needs under these settings.
 
-        REPORT is for final compensators; with it an execution may end without an answer. COMPENSATE is for all others.
+        `Orphans.REPORT` needs a final compensator. `Orphans.COMPENSATE` instead needs a reply after every execution.
         """
         final = self.orphans is Orphans.REPORT
         left_out = {Promise.ANSWERED, Promise.ANSWERED_LAST} if final else {Promise.FINAL}
         left_out.add(Promise.STARTED_ONCE if self.runs_again else Promise.KEY_HONOURED)
         if final or not self.runs_again:
-            # Each token has one execution, so its id cannot be wrong. With a final OK a late one only leads to a
-            # report.
+            # Unique ids are irrelevant if the tool runs only once, or if late results are merely reported.
             left_out.add(Promise.EXECUTION_ID)
         return tuple(promise for promise in Promise if promise not in left_out)
 
     @property
     def runs_again(self) -> bool:
-        """Whether a call may run more than once, because its tool is idempotent or by a REPLAY."""
         return self.idempotent or self.policy is Policy.REPLAY
 
 
@@ -92,26 +91,24 @@ class ExecutionState(IntEnum):
 
     RUNNING = 1
     LANDED = 2
-    """It has had its effect, and has no answer yet."""
+    """The effect exists, but no result has been sent yet."""
     OVER = 3
-    """It is over and had no effect."""
     HAD_EFFECT = 4
-    """It is over and had an effect."""
     GIVEN_UP = 5
-    """The gateway has answered UNKNOWN for it, and it may still have an effect."""
+    """The gateway has reported UNKNOWN, but the execution may still take effect."""
 
 
 class Executions(NamedTuple):
-    """A CALL dispatch in the gateway."""
+    """The gateway's state for one CALL dispatch."""
 
     epoch: int
     failed: bool
-    """The gateway has answered FAILURE for this token, so it must not start again."""
+    """The gateway has reported FAILURE for this epoch, so it must not run the tool again."""
     runs: tuple[ExecutionState, ...]
 
 
 class PendingCompensation(NamedTuple):
-    """A COMPENSATE dispatch in the compensator."""
+    """The compensator's state for one COMPENSATE dispatch."""
 
     epoch: int
     key: int
@@ -119,7 +116,7 @@ class PendingCompensation(NamedTuple):
 
 
 class Outside(NamedTuple):
-    """The state of the world and of the participants."""
+    """The state of the resource and the participants, and the remaining fault budgets."""
 
     effects: int
     """The number of existing effects of the call; -1 if a missing effect was undone."""
@@ -129,20 +126,17 @@ class Outside(NamedTuple):
     compensations: tuple[PendingCompensation, ...]
     keys_done: tuple[int, ...]
     duplicates: int
-    """How many answers may still be delivered twice."""
     hostile: int
-    """How many hostile events may still come."""
 
     @property
     def at_rest(self) -> bool:
-        """Whether no execution can still have an effect or an answer. (A dispatch that never started may wait for
-        ever.)"""
+        """Whether no started execution can still produce an effect or a reply."""
         moving = (ExecutionState.RUNNING, ExecutionState.LANDED, ExecutionState.GIVEN_UP)
         return not any(run in moving for call in self.calls for run in call.runs)
 
 
 class PendingAnswer(NamedTuple):
-    """An answer on its way: a Result or a Compensation."""
+    """A Result (if `from_tool`) or Compensation in flight to the processor."""
 
     from_tool: bool
     epoch: int
@@ -151,8 +145,6 @@ class PendingAnswer(NamedTuple):
 
 
 class ParticipantStep(NamedTuple):
-    """A step of a participant."""
-
     actor: str
     what: str
     after: Outside
@@ -160,12 +152,10 @@ class ParticipantStep(NamedTuple):
 
 
 def start(settings: ExplorationSettings) -> Outside:
-    """The state at the beginning."""
     return Outside(0, 0, (), (), (), settings.duplicates, settings.hostile)
 
 
 def moves(outside: Outside, settings: ExplorationSettings) -> Iterator[ParticipantStep]:
-    """The possible next steps of the gateway and the compensator."""
     for call in outside.calls:
         yield from _gateway(outside, call, settings)
     for asked in outside.compensations:
@@ -230,7 +220,7 @@ def _landed(
 
 
 def _may_go_silent(settings: ExplorationSettings) -> tuple[bool, bool]:
-    """Whether an execution may end without an answer, and whether it may get one before it is over."""
+    """Return whether an execution may (end without a reply, be replied to while still running)."""
     final = settings.keeps(Promise.FINAL)
     return final or settings.broken is Promise.ANSWERED, final or settings.broken is Promise.ANSWERED_LAST
 
@@ -246,7 +236,6 @@ def _effect_lands(outside: Outside, epoch: int, settings: ExplorationSettings) -
 
 
 def _seen(outside: Outside, epoch: int, settings: ExplorationSettings) -> Outside:
-    """The state after the resource has seen a token."""
     if not settings.keeps(Promise.FINAL):
         return outside
     return outside._replace(highest_token=max(outside.highest_token, epoch))
@@ -261,7 +250,7 @@ def _ended(
     settings: ExplorationSettings | None = None,
     *outcomes: Outcome,
 ) -> ParticipantStep:
-    """An execution changes to the state `run`, and gets an answer if there are outcomes."""
+    """Move execution `index` to `new_state`, sending one reply per outcome."""
     runs = (*call.runs[:number], run, *call.runs[number + 1 :])
     shared_id = settings is not None and settings.broken is Promise.EXECUTION_ID
     name = "x" if shared_id else f"x{call.epoch}.{number + 1}"

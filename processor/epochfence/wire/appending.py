@@ -1,7 +1,7 @@
-"""Functions for an encoder in compiled code: each appends a value to one buffer.
+"""Append Avro primitives to a buffer, for encoders compiled with mypyc.
 
-Interpreted, they take four times as long as looking up finished bytes and joining them (compiler_write.py). So only
-code that hatch_build.py compiles imports this module.
+Only compiled modules should import this. Interpreted, it is four times slower than joining precomputed bytes, as
+compiler_write.py does.
 """
 
 from typing import Final
@@ -16,7 +16,7 @@ _INT_MAX: Final = (1 << 31) - 1
 
 
 def put_long(w: BytesWriter, value: i64) -> None:
-    """Append a number: zigzag, seven bits in each byte. Raises ValueError for more than 64 bits."""
+    """Append a zigzag varint. Raises ValueError if the value exceeds 64 bits."""
     n: i64 = (value << 1) ^ (value >> 63)
     while n & -128:
         w.append(u8(n & 127 | 128))
@@ -25,18 +25,15 @@ def put_long(w: BytesWriter, value: i64) -> None:
 
 
 def put_int(w: BytesWriter, value: i64) -> None:
-    """Append a 32-bit number. Raises EncodeError if it is larger."""
     if not _INT_MIN <= value <= _INT_MAX:
         raise EncodeError("a number does not fit in 32 bits")
     put_long(w, value)
 
 
 def put_bytes(w: BytesWriter, value: bytes) -> None:
-    """Append the length, then the bytes."""
     put_long(w, len(value))
     w.write(value)
 
 
 def put_string(w: BytesWriter, value: str) -> None:
-    """Append the length of the UTF-8 text in bytes, then the text."""
     put_bytes(w, value.encode())

@@ -1,6 +1,6 @@
-"""The UUID of a call: its idempotency key in a form that every backend accepts.
+"""Derive a UUIDv5 from a call's idempotency key, as a key format that every backend accepts.
 
-Backends store these values, so the derivation never changes. It is version 5 of RFC 9562.
+Backends store these UUIDs, so the namespace and the derivation must never change.
 """
 
 from uuid import UUID, uuid5
@@ -11,12 +11,11 @@ NAMESPACE = UUID("7c1f0b5e-3a64-4d29-9e57-b2d8a41c6f03")
 
 
 def uuid_of(idempotency_key: str) -> str:
-    """The dashed UUID of the call with this idempotency key."""
     return str(uuid5(NAMESPACE, idempotency_key))
 
 
 class HasUuid:
-    """Gives `uuid` and `uuid_for` to an object that knows the idempotency key of a call."""
+    """Mixin that derives UUIDs from the idempotency key returned by `_get_call_key`."""
 
     __slots__ = ()
 
@@ -25,10 +24,10 @@ class HasUuid:
 
     @property
     def uuid(self) -> str:
-        """The call's key for a backend: a dashed UUID. It is the same in each try, and in the call's undo."""
+        """The idempotency key for a backend, as a dashed UUID. It is the same in every attempt and in the undo."""
         return uuid_of(self._key_of_call())
 
     def uuid_for(self, request: str) -> str:
-        """The key for another request of the call or of its undo, such as `uuid_for("refund")`."""
+        """Return a separate key for an additional request of the call or its undo, such as `uuid_for("refund")`."""
         must_be(str, request=request)
         return str(uuid5(UUID(self.uuid), request))

@@ -1,8 +1,12 @@
-"""Converts between the bytes in the topics and the values of the protocol.
+"""Encode and decode the Avro values of the log's topics: events, decisions, call records and checkpoints.
 
-The first bytes of a value name its writer's schema: `C3 01` and a fingerprint (Avro's single-object encoding), or `00`
-and a registry's id (Confluent's framing). Headers of records are ignored, because the chain does not cover them. The
-schema is looked up, never guessed, and a decoder must use the whole value.
+Each value starts with a *frame* that identifies the writer's schema:
+- `C3 01` and an 8-byte fingerprint (Avro single-object encoding), or
+- `00` and a 4-byte schema registry id (Confluent wire format).
+
+The schema is always looked up, never guessed, and trailing bytes are an error. Kafka record headers are ignored because
+the *hash chain*, the running hash that audits verify, does not cover them. *Bundled* schemas ship with this package, in
+every released version.
 """
 
 from collections.abc import Callable
@@ -27,34 +31,34 @@ from epochfence.wire.varint import read_long, write_long
 
 SINGLE_OBJECT_MAGIC: Final = b"\xc3\x01"
 FRAME_BYTES: Final = 10
-"""The length of the single-object header: two fixed bytes and eight bytes of fingerprint."""
 CONFLUENT_MAGIC: Final = b"\0"
 CONFLUENT_FRAME_BYTES: Final = 5
 NO_REGISTRY_ID: Final = -1
 _MAX_REGISTRY_IDS: Final = 4_096
 
 MAX_RECORD_BYTES: Final = 1 << 20
-"""The largest record that is read, as the sum of key and value. A topic's max.message.bytes limits only the compressed
-batch, so a larger record can arrive. A decision that repeats its ids would not fit into `decisions`."""
+"""Records whose key plus value exceed this are not decoded, since a decision echoing their ids might not fit.
+
+They can arrive because max.message.bytes limits only the compressed batch.
+"""
 
 _FIRST_TOOL_CALL, _FIRST_DECISION, _FIRST_CHECKPOINT = (
     schema_in(1, name) for name in ("tool_call", "decision", "checkpoint")
 )
 
 CHECKPOINT_KEY: Final = b"\0checkpoint"
-"""The checkpoint's key in epoch-table. No call_id begins with NUL."""
+"""The checkpoint's key in the `epoch-table` topic. It cannot collide, since no call_id starts with NUL."""
 _LEDGER_ROWS: Final = key_in_table(PREFIX).encode()
 
 
 def is_ledger_row(key: bytes) -> bool:
-    """Whether this key of epoch-table belongs to a ledger."""
     return key.startswith(_LEDGER_ROWS)
 
 
 class SchemaLookup(Protocol):
-    """Finds the schemas of other writers. Each answer is JSON text, or None if there is no such schema.
+    """A source of other writers' schemas. Methods return JSON text, or None if the schema does not exist.
 
-    If the source does not answer, the lookup waits or raises ClusterError. It never returns None for that.
+    If the source is unavailable they must block or raise ClusterError, never return None.
     """
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None: ...
@@ -63,7 +67,7 @@ class SchemaLookup(Protocol):
 
 
 class NoLookup:
-    """A lookup that knows no other writer. This program's own schemas, in every released form, need no lookup."""
+    """A lookup that finds nothing, so only the bundled schemas can be decoded."""
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
         return None
@@ -74,25 +78,24 @@ class NoLookup:
 
 @cache
 def frame(schema: str) -> bytes:
-    """The single-object header of one of this program's schemas."""
+    """Return the single-object frame of a bundled schema."""
     return SINGLE_OBJECT_MAGIC + fingerprint(load_schema(schema))
 
 
 def registry_id(value: bytes) -> int:
-    """The id of the schema in a value with Confluent's framing, or NO_REGISTRY_ID for any other value."""
+    """Return the schema id of a Confluent-framed value, otherwise NO_REGISTRY_ID."""
     if len(value) < CONFLUENT_FRAME_BYTES or value[0] != 0:
         return NO_REGISTRY_ID
     return value[1] << 24 | value[2] << 16 | value[3] << 8 | value[4]
 
 
 def encode_body(schema: str, value: object) -> bytes:
-    """The Avro bytes of a value without a header."""
+    """Encode a value without a frame."""
     return own_encoder(schema)(value)
 
 
 class ValueDecoder:
-    """Decodes the values of one topic. Compiled decoders read every released form of this program's schema, also
-    under a registry's id. Avro's schema resolution reads the values of other writers."""
+    """Decodes one record type, with generated decoders for bundled schemas and Avro schema resolution for others."""
 
     def __init__(self, schema: str, lookup: SchemaLookup) -> None:
         self._schema = schema
@@ -101,11 +104,10 @@ class ValueDecoder:
         self._lookup = lookup
         self._resolvers: dict[str, SchemaResolver] = {}
         self.registered_forms: dict[int, str] = {}
-        """The released form under each id that the registry has, or "" for another schema. An id keeps its meaning."""
+        """Registry id -> name of the equivalent bundled schema, or "" if there is none. Ids are immutable."""
 
     def decode(self, value: bytes | None) -> Any:
-        """The value as the topic's record type. Raises DecodeError, or ClusterError if the source of a schema does not
-        answer."""
+        """Decode a framed value. Raises DecodeError, or ClusterError if the schema source is unavailable."""
         if value is None:
             raise DecodeError("there is no value")
         if value.startswith(self._frame):
@@ -118,12 +120,12 @@ class ValueDecoder:
         return decoded
 
     def written_before(self, field: str, value: bytes) -> bytes:
-        """The value's bytes between its header and `field`, as its writer wrote them."""
+        """Return the original bytes between the frame and `field`."""
         resolver, start = self._resolver_of(value)
         return value[start : resolver.offset_of(field, value, start)]
 
     def _decoder_of(self, value: bytes) -> tuple[Callable[[bytes, int], tuple[Any, int]], int]:
-        """The decoder for the value's schema, and the offset after its header."""
+        """Return the decoder for the value's schema, and the length of its frame."""
         if value[:2] == SINGLE_OBJECT_MAGIC:
             form = forms(self._schema).get(value[2:FRAME_BYTES])
             if form is not None:
@@ -169,21 +171,21 @@ class ValueDecoder:
                 refuse_unrecognized=self._schema in EVENT_SCHEMAS.values(),
             )
             if len(self._resolvers) >= 256:
-                self._resolvers.clear()  # a limit, so that no sender can fill the memory with schemas
+                # Bound the cache so that a producer cannot exhaust memory with schemas.
+                self._resolvers.clear()
             self._resolvers[text] = resolver
         return resolver
 
 
 class EventDecoder:
-    """Decodes the values of an input topic to events. None means UNDECODABLE."""
+    """Decodes the records of one input topic."""
 
     def __init__(self, topic: str, lookup: SchemaLookup) -> None:
         self._values = ValueDecoder(EVENT_SCHEMAS[topic], lookup)
         self.registered_forms = self._values.registered_forms
 
     def __call__(self, key: bytes | None, value: bytes | None) -> Event | None:
-        """The event, or None if the bytes are no event. Raises ClusterError if the source of a schema does not
-        answer."""
+        """Return the event, or None if undecodable. Raises ClusterError if the schema source is unavailable."""
         if value is None or is_oversize(key, value):
             return None
         try:
@@ -193,12 +195,11 @@ class EventDecoder:
 
 
 def is_oversize(key: bytes | None, value: bytes | None) -> bool:
-    """Whether a record is too large to be read."""
     return len(key or b"") + len(value or b"") > MAX_RECORD_BYTES
 
 
 def undecodable_call_id(key: bytes | None, value: bytes | None) -> str:
-    """The call_id of a record that does not decode: its key if that is UTF-8 and the record is not too large."""
+    """Return the call_id to report for an undecodable record: its key if usable, otherwise ""."""
     if key is None or is_oversize(key, value):
         return ""
     try:
@@ -208,8 +209,7 @@ def undecodable_call_id(key: bytes | None, value: bytes | None) -> str:
 
 
 def encode_event(event: Event) -> bytes:
-    """An event as a value of its topic. If possible it has the first form of the schema, which the first processors
-    also read."""
+    """Encode a framed event, with schema version 1 where possible so that older processors can read it."""
     schema = EVENT_SCHEMAS[TOPIC_OF_EVENT[type(event)]]
     if type(event) is ToolCall and not event.labels:
         schema = _FIRST_TOOL_CALL
@@ -221,13 +221,12 @@ def _tail(decided_at_ms: int, checkpoint: Checkpoint | None, encode: Encoder) ->
 
 
 class DecisionEncoder:
-    """Encodes decisions under one version of the rules. The chain and the topic share one encoding. One thread owns it.
+    """Encodes each decision once for both the hash chain and the topic. Not thread-safe.
 
-    Under rules 1 it writes the same bytes as the first release. So old and new processors in one cluster can fold each
-    other's decisions again and get the same chain.
+    The *trailer* is the last two fields, `decided_at_ms` and `checkpoint`. The chain hashes them as 0 and null (two
+    bytes), and `build_value` replaces those bytes with the real values.
 
-    The last two fields of the schema are decided_at_ms and checkpoint. The chain covers them as 0 and null, which is
-    two bytes. For the topic these two bytes are replaced.
+    Rules version 1 uses the first release's encoding, so old and new processors compute the same chain.
     """
 
     def __init__(self, rules_version: int = RULES_VERSION) -> None:
@@ -238,17 +237,17 @@ class DecisionEncoder:
         self._value = BytesWriter()
 
     def body(self, decision: Decision) -> bytes:
-        """The bytes that the chain covers: without a header, with decided_at_ms as 0 and checkpoint as null."""
+        """Return the bytes to hash: no frame, and a zeroed trailer."""
         assert decision.decided_at_ms == 0, "the chain takes it as zero"
         assert decision.checkpoint is None, "the chain takes it as null"
         return self._encode(decision)
 
     def tail(self, decided_at_ms: int, checkpoint: Checkpoint | None) -> bytes:
-        """The bytes of the last two fields. All decisions of a batch share them."""
+        """Encode a trailer, which the decisions of a batch can share."""
         return _tail(decided_at_ms, checkpoint, self._encode_checkpoint)
 
     def value(self, body: bytes, tail: bytes) -> bytes:
-        """The value for the topic, made from `body` and `tail`."""
+        """Build the record value from the results of `encode_for_chain` and `encode_trailer`."""
         value = self._value
         value.truncate(0)
         value.write(self._frame)
@@ -259,44 +258,41 @@ class DecisionEncoder:
 
 
 def encode_record(record: CallRecord) -> bytes:
-    """A call record as a value of `epoch-table`."""
     return frame("call_record") + encode_body("call_record", record)
 
 
 def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
-    """A checkpoint as a value of `epoch-table`, in the same form as in its decision."""
+    """Encode a checkpoint for `epoch-table`, in the schema version of the decision that carries it."""
     schema = _FIRST_CHECKPOINT if checkpoint.continues is None else "checkpoint"
     return frame(schema) + encode_body(schema, checkpoint)
 
 
 class Glance(NamedTuple):
-    """The parts of a decision that the seal needs."""
+    """The fields needed to tell whether a decision is sealed, that is, confirmed by a checkpoint."""
 
     seq: int
     checkpoint: Checkpoint | None
 
 
 _ONLY_IN_CHECKPOINTS: Final = (b"tool-calls", b"compensations")
-"""Names that show a checkpoint in the bytes: it lists all inputs, and a decision only one."""
+"""A checkpoint lists every input topic, so a value that lacks one of these names has no checkpoint."""
 
 
 class OutputDecoder:
-    """Decodes the processor's records: decisions, call records and checkpoints."""
+    """Decodes the processor's output. Nothing else writes these topics, so a DecodeError means corruption."""
 
     def __init__(self, lookup: SchemaLookup) -> None:
         self._known_frames = {frame("decision")}
-        """Headers of the schemas of decisions that were read. `seq` is the first field of each."""
+        """Frames of the decision schemas seen so far. All have `seq` as their first field."""
         self._decisions = ValueDecoder("decision", lookup)
         self._records = ValueDecoder("call_record", lookup)
         self._checkpoints = ValueDecoder("checkpoint", lookup)
 
     def decision(self, value: bytes | None) -> Decision:
-        """A decision. A DecodeError means damage, because only the processor writes decisions."""
         return cast(Decision, self._decisions.decode(value))
 
     def chained(self, value: bytes, decision: Decision) -> bytes:
-        """The bytes of a decision that the chain covers: as its writer wrote them, with decided_at_ms as 0 and
-        checkpoint as null."""
+        """Return the bytes that the writer hashed: the value without its frame, and with a zeroed trailer."""
         encode_checkpoint = checkpoint_encoders().get(value[2:FRAME_BYTES])
         if encode_checkpoint is not None:
             tail = _tail(decision.decided_at_ms, decision.checkpoint, encode_checkpoint)
@@ -305,10 +301,9 @@ class OutputDecoder:
         return self._decisions.written_before("decided_at_ms", value) + b"\0\0"
 
     def glance(self, value: bytes | None) -> Glance:
-        """The seq and the checkpoint of a decision. Raises DecodeError.
+        """Read only a decision's seq and checkpoint, which readers need even for decisions they skip.
 
-        Without a checkpoint this takes a tenth of the time of a whole decision. Most readers want few decisions, but
-        need this of all to know which ones count.
+        This is ten times faster than a full decode if there is no checkpoint.
         """
         written_with = b"" if value is None else value[:FRAME_BYTES]
         if (
@@ -326,14 +321,11 @@ class OutputDecoder:
         return Glance(decision.seq, decision.checkpoint)
 
     def record(self, value: bytes | None) -> CallRecord:
-        """A call record. Raises DecodeError."""
         return cast(CallRecord, self._records.decode(value))
 
     def checkpoint(self, value: bytes | None) -> Checkpoint:
-        """A checkpoint. Raises DecodeError."""
         return cast(Checkpoint, self._checkpoints.decode(value))
 
 
 def event_decoders(lookup: SchemaLookup) -> tuple[EventDecoder, ...]:
-    """A decoder for each input, in the order of INPUT_TOPICS."""
     return tuple(EventDecoder(topic, lookup) for topic in INPUT_TOPICS)

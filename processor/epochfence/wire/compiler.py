@@ -1,8 +1,7 @@
-"""Compiles decoders and encoders from the schemas.
+"""Generate Python encoders and decoders from Avro schemas.
 
-They are on the hot path, where a library's dictionaries take twice as long. They give the same bytes as fastavro and
-the official `avro`; tests/property/test_compiled_codec.py proves it. Each function keeps its Python text in the
-attribute `source`.
+Generated code is twice as fast as a library that goes through dicts. tests/property/test_compiled_codec.py checks it
+against fastavro and `avro`. Each generated function exposes its code as `.source`.
 """
 
 from collections.abc import Mapping
@@ -26,9 +25,9 @@ __all__ = [
 
 
 class Decoder(Protocol):
-    """(buffer, offset) -> (value, offset after it). The offset is 0 or more.
+    """Decodes one value at a non-negative offset and returns `(value, next_offset)`.
 
-    For any bytes it raises only DecodeError. Its time is limited by the length of the buffer.
+    On any input it raises only DecodeError, and its running time is bounded by the buffer's length.
     """
 
     source: str
@@ -37,9 +36,9 @@ class Decoder(Protocol):
 
 
 class Encoder(Protocol):
-    """value -> its Avro bytes, without a header.
+    """Encodes a value as Avro, without a schema header.
 
-    Raises EncodeError for a number that is too large, a fixed of another size, or an unknown symbol.
+    Raises EncodeError for an out-of-range integer, a `fixed` value of the wrong size, or an unknown enum symbol.
     """
 
     source: str
@@ -54,14 +53,13 @@ def compile_decoder(
     *,
     refuse_unrecognized: bool = False,
 ) -> Decoder:
-    """A decoder for the values of a record schema, as `json.loads` gives it.
+    """Generate a decoder for a record schema given as parsed JSON.
 
-    `classes` and `enums` have the names of types without their namespace. A record becomes `classes[name](...)` with
-    its fields in the schema's order. An enum becomes the member with the symbol's value, and an array becomes a tuple.
-    With `refuse_unrecognized` the symbol UNRECOGNIZED raises DecodeError, as the inputs of a processor need.
+    `classes` and `enums` are keyed by unqualified Avro type name. Records are constructed positionally in schema order,
+    and arrays become tuples. With `reject_unrecognized`, the fallback enum symbol UNRECOGNIZED raises DecodeError. The
+    decoder does not check for trailing bytes.
 
-    The caller checks that the whole buffer was used. Raises UnsupportedSchemaError if the schema has an unsupported
-    shape or does not fit its classes.
+    Raises UnsupportedSchemaError if the schema uses an unsupported type or does not match the classes.
     """
     record = parse_record(schema)
     return cast(Decoder, DecoderSource(record, classes, enums, refuse_unrecognized).function())
@@ -72,11 +70,10 @@ def compile_encoder(
     classes: Mapping[str, type] | None = None,
     enums: Mapping[str, type[StrEnum]] | None = None,
 ) -> Encoder:
-    """An encoder for the values of a record schema, as `json.loads` gives it.
+    """Generate an encoder for a record schema given as parsed JSON.
 
-    It reads attributes by the names of the fields. If `classes` has a NamedTuple, it unpacks the value, which is
-    faster. Values must have the right types. `enums` makes the lookup of symbols faster; without it any StrEnum or
-    string works. Raises UnsupportedSchemaError like `compile_decoder`.
+    The encoder reads attributes by field name and does not check their types. `classes` and `enums` are optimizations:
+    they enable NamedTuple unpacking and faster symbol lookup. Raises UnsupportedSchemaError like `compile_decoder`.
     """
     record = parse_record(schema)
     return cast(Encoder, EncoderSource(record, classes or {}, enums or {}).function())

@@ -1,6 +1,7 @@
-"""Writes the source of an encoder for compiled code. It has one call for each field, and all append to the same buffer.
+"""Generate Avro encoder source for compilation with mypyc.
 
-It gives the same bytes as compiler_write.py, whose source is faster if it is interpreted.
+The generated code appends each field of a record `r` to one buffer `w`, for example `put_long(w, f_epoch)`. It produces
+the same bytes as the encoders of compiler_write.py, which are faster when interpreted.
 """
 
 from collections.abc import Mapping
@@ -14,7 +15,7 @@ from epochfence.wire.source import function_name
 
 
 class AppendingSource(SymbolSource):
-    """Writes the functions of one encoder; `root` is the record that it writes."""
+    """Builds the source of an encoder for the `root` record type."""
 
     def __init__(self, root: Record, enums: Mapping[str, type[StrEnum]], version: str = "") -> None:
         super().__init__(function_name("encode", root, version), enums)
@@ -36,7 +37,7 @@ class AppendingSource(SymbolSource):
             self.line("return w.getvalue()")
 
     def record_function(self, record: Record) -> None:
-        """Write the function that appends a record. The functions of its inner records stand before it."""
+        """Emit `put_<Record>` once, after the functions of its nested records."""
         if record.name in self.functions:
             return
         self.functions.add(record.name)
@@ -57,7 +58,7 @@ class AppendingSource(SymbolSource):
                 self.record_function(shape)
 
     def value(self, shape: Shape, name: str) -> None:
-        """Write the lines that append the value of the variable `name`."""
+        """Emit code that appends the variable `name`."""
         match shape:
             case Primitive(name="boolean"):
                 self.line(f"w.append(1 if {name} else 0)")

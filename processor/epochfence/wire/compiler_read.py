@@ -1,12 +1,9 @@
-"""Writes the source of a decoder: straight-line code with one step for each field.
+"""Generate the source of a strict Avro decoder, as straight-line code with one step per field.
 
-How it is strict and fast:
-
-- One table or one comparison handles a short length, number, symbol or branch. Functions in varint.py read or refuse
-  all others.
-- Most steps do not check for the end of the buffer. Each step reads at least one byte, which fails there. Only a slice
-  does not fail, and one comparison at the end of the value finds it. Lengths and counts are checked against the buffer
-  before memory is allocated.
+In the generated code `b` is the buffer, `i` the offset and `f_<name>` a decoded field. Two things keep it fast:
+- Single-byte varints are decoded inline. Longer or invalid ones go to the helpers in varint.py.
+- Most steps have no bounds check, because `b[i]` raises IndexError. Slices do not, so one final comparison catches
+  their overruns. Lengths and counts are checked against the buffer before allocating.
 """
 
 import dataclasses
@@ -36,7 +33,7 @@ from epochfence.wire.source import SourceBuilder, function_name
 
 
 class DecoderSource(SourceBuilder):
-    """Writes the functions of one decoder; `root` is the record that it reads."""
+    """Builds the source of a decoder for the `root` record type."""
 
     def __init__(
         self,
@@ -46,7 +43,7 @@ class DecoderSource(SourceBuilder):
         refuse_unrecognized: bool,
         version: str = "",
     ) -> None:
-        """`version` names an earlier schema. Fields that only the classes have get their defaults."""
+        """`version` is set for a legacy schema, whose missing fields take their class defaults."""
         super().__init__(function_name("decode", root, version))
         self.classes = classes
         self.enums = enums
@@ -75,7 +72,7 @@ class DecoderSource(SourceBuilder):
             self.construction(root, "", "return ", ", i")
 
     def record_functions(self, shape: Shape, inlined: bool = True) -> None:
-        """Write a function for each record that may be absent or repeated. Others are read in place."""
+        """Emit a function for each nullable or repeated record. Other records are inlined."""
         match shape:
             case Nullable() | Array() | Map():
                 self.record_functions(shape.item, inlined=False)
@@ -91,7 +88,7 @@ class DecoderSource(SourceBuilder):
                     self.line()
 
     def fields(self, record: Record, prefix: str) -> None:
-        """Read each field of a record into a local variable: f_<path>."""
+        """Emit code that reads each field into a local, such as `f_input__offset` for `input.offset`."""
         for field in record.fields:
             self.line(f"# {prefix.replace('__', '.')}{field.name}")
             if isinstance(field.shape, Record):
@@ -102,7 +99,7 @@ class DecoderSource(SourceBuilder):
                 self.value(field.shape, f"f_{prefix}{field.name}")
 
     def construction(self, record: Record, prefix: str, before: str, after: str) -> None:
-        """Write a statement that creates the record's object."""
+        """Emit the record's constructor call, between the code fragments `before` and `after`."""
         cls = record_class(record, self.classes, earlier=self.earlier)
         opening, closing = f"{self.bind(record.name, cls)}(", ")"
         if self.earlier and dataclasses.is_dataclass(cls):
@@ -111,7 +108,7 @@ class DecoderSource(SourceBuilder):
             self.line(f"{closing}{after}")
             return
         if cls.__bases__ == (tuple,) and hasattr(cls, "_fields"):
-            # The constructor of a NamedTuple is only a Python function around this.
+            # Call tuple.__new__ directly to skip the NamedTuple's Python-level constructor.
             opening, closing = f"new_tuple({opening[:-1]}, (", "))"
         with self.block(f"{before}{opening}"):
             self.listed(f"f_{prefix}{field.name}" for field in record.fields)
@@ -120,6 +117,7 @@ class DecoderSource(SourceBuilder):
     def value(self, shape: Shape, target: str) -> None:
         match shape:
             case Primitive():
+                # Each Avro primitive has an emitter method of the same name.
                 getattr(self, shape.name)(target)
             case Fixed():
                 self.line(f"{target} = b[i : i + {shape.size}]")
@@ -183,6 +181,7 @@ class DecoderSource(SourceBuilder):
         elif None in members:
             raise UnsupportedSchemaError(f"{self.enums[enum.name].__name__} lacks the symbol {UNRECOGNIZED}")
         if enum.name not in self.tables:
+            # Only the indexes 0 to 63 fit in one zigzag byte.
             one_byte = {number << 1: member for number, member in enumerate(members[:64])}
             table = self.bind(enum.name.upper(), tuple(map(one_byte.get, range(256))))
             self.tables[enum.name] = table, self.bind(f"{table}_SYMBOLS", members)
@@ -212,7 +211,7 @@ class DecoderSource(SourceBuilder):
         self.line(f"{target} = tuple({items})")
 
     def map(self, item: Shape, target: str) -> None:
-        """Read a map. If a key occurs twice, the last value counts, as in every Avro library."""
+        """Emit code that reads a map. For duplicate keys the last value wins, as in other Avro libraries."""
         key, item_name = f"key_{target}", f"item_{target}"
         self.line(f"{target}: dict[str, {annotation(item)}] = {{}}")
         with self.items([Primitive("string"), item], target):
@@ -222,7 +221,7 @@ class DecoderSource(SourceBuilder):
 
     @contextmanager
     def items(self, parts: list[Shape], target: str) -> Iterator[None]:
-        """The lines inside this block read one item with these parts. They stand in loops over blocks and items."""
+        """Emit the loops over an array's or map's blocks. The `with` body emits the code for one item of `parts`."""
         left, block_end = f"left_{target}", f"end_{target}"
         with self.block("while True:"):
             self.line(f"{left}, i = read_long(b, i)")
@@ -241,7 +240,7 @@ class DecoderSource(SourceBuilder):
 
 
 def read_symbol(b: bytes, i: int, members: tuple[StrEnum | None, ...]) -> tuple[Any, int]:
-    """Read a symbol that is not in the table: a number with too many bytes, or a refused one."""
+    """Slow path for an enum index that is multi-byte, out of range or rejected."""
     n, after = varint.read_int(b, i)
     if not 0 <= n < len(members):
         raise DecodeError(f"the enum at byte {i} has no such symbol")
@@ -252,13 +251,13 @@ def read_symbol(b: bytes, i: int, members: tuple[StrEnum | None, ...]) -> tuple[
 
 
 def check_count(count: int, item_size: int, b: bytes, i: int) -> None:
-    """Refuse a block with more items than the remaining bytes can hold, before any item is read."""
+    """Reject a block that declares more items than the remaining bytes can hold."""
     if count * item_size > len(b) - i:
         raise DecodeError(f"the array block before byte {i} claims more items than there are bytes")
 
 
 def check_block_end(claimed: int, i: int) -> None:
-    """Refuse a block with a wrong size in bytes, because another reader would skip the block by this size."""
+    """Reject a block whose declared size is wrong, since other readers may use that size to skip it."""
     if claimed != i:
         raise DecodeError(f"the array block that ends at byte {i} claims to end at {claimed}")
 

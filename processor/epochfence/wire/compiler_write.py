@@ -1,7 +1,8 @@
-"""Writes the source of an encoder: it reads the fields into local variables and joins their bytes once.
+"""Generate the source of an Avro encoder, optimized for interpreted Python.
 
-Small numbers, lengths and symbols come from tables of finished bytes. It writes the same bytes as every Avro library:
-numbers in the fewest bytes, an array in one block.
+The generated code unpacks a record `r` into locals `f_<name>` and calls `b"".join` once. Enum symbols and small
+integers are looked up already encoded: `SMALL[n]` is the varint for `n`, and `SOME_SMALL[n]` prefixes it with the
+non-null union tag. As in other Avro libraries, varints are minimal and each array is a single block.
 """
 
 from collections.abc import Callable, Mapping
@@ -31,7 +32,7 @@ LIMIT = varint.SMALL_LIMIT
 
 
 class SymbolSource(SourceBuilder):
-    """A source with tables from symbols to finished bytes."""
+    """A source builder with lookup tables of encoded enum symbols."""
 
     def __init__(self, name: str, enums: Mapping[str, type[StrEnum]]) -> None:
         super().__init__(name)
@@ -39,7 +40,7 @@ class SymbolSource(SourceBuilder):
         self.tables: dict[tuple[str, bytes], str] = {}
 
     def symbols(self, enum: Enum, branch: bytes) -> str:
-        """The name of the table from symbol to bytes. With a `branch` before the bytes, the table also has None."""
+        """Bind a symbol-to-bytes table and return its name. With a `union_tag` prefix, the table also encodes None."""
         if (enum.name, branch) not in self.tables:
             members = enum_members(enum, self.enums) if enum.name in self.enums else enum.symbols
             table: dict[str | None, bytes] = {None: NULL} if branch else {}
@@ -50,7 +51,7 @@ class SymbolSource(SourceBuilder):
 
 
 class EncoderSource(SymbolSource):
-    """Writes the functions of one encoder; `root` is the record that it writes."""
+    """Builds the source of an encoder for the `root` record type."""
 
     def __init__(
         self, root: Record, classes: Mapping[str, type], enums: Mapping[str, type[StrEnum]], version: str = ""
@@ -76,8 +77,7 @@ class EncoderSource(SymbolSource):
                 self.line(f'raise EncodeError("{root.name}: a value is not one of the symbols of its enum") from None')
 
     def item_functions(self, shape: Shape) -> None:
-        """Write a function for each record that may be absent, and for each repeated shape. Others are written in
-        place."""
+        """Emit a function for each nullable record and each array or map item type. Everything else is inlined."""
         match shape:
             case Nullable(item=Record() as item) | Array(item=item) | Map(item=item):
                 self.item_functions(item)
@@ -108,7 +108,7 @@ class EncoderSource(SymbolSource):
         self.line("))")
 
     def unpack(self, record: Record, source: str, prefix: str) -> None:
-        """Read the fields of a record and of its inner records into local variables: f_<path>."""
+        """Emit code that reads all fields into locals, such as `f_input__offset` for the nested `input.offset`."""
         names = [f"f_{prefix}{field.name}" for field in record.fields]
         cls = record_class(record, self.classes) if record.name in self.classes else object
         if issubclass(cls, tuple) and names:
@@ -123,7 +123,6 @@ class EncoderSource(SymbolSource):
                 self.unpack(field.shape, name, f"{prefix}{field.name}__")
 
     def parts(self, record: Record, prefix: str) -> list[str]:
-        """The expressions that give the bytes of the record, in order."""
         parts: list[str] = []
         for field in record.fields:
             if isinstance(field.shape, Record):
@@ -133,7 +132,7 @@ class EncoderSource(SymbolSource):
         return parts
 
     def value(self, shape: Shape, name: str) -> list[str]:
-        """The expressions for the value of the variable `name`. Writes the lines that they need first."""
+        """Return expressions that, concatenated, encode the variable `name`. Emit any statements they depend on."""
         match shape:
             case Primitive(name="long" | "int"):
                 return [f"SMALL[{name}] if 0 <= {name} < {LIMIT} else write_{shape.name}({name})"]
@@ -186,7 +185,6 @@ class EncoderSource(SymbolSource):
 
 
 def writer_name(item: Shape) -> str:
-    """The name of the function that writes one item of this shape."""
     match item:
         case Record() | Enum() | Fixed():
             return f"write_{item.name}_item"
@@ -201,7 +199,7 @@ def writer_name(item: Shape) -> str:
 
 
 def write_map(items: Mapping[str, Any], write_item: Callable[[Any], bytes]) -> bytes:
-    """The bytes of a map that is not empty, as one block."""
+    """Encode a non-empty map as a single block."""
     parts = [varint.write_long(len(items))]
     for key, item in items.items():
         name = key.encode()

@@ -1,19 +1,18 @@
-"""Errors for bytes that do not decode, and for values that cannot be encoded."""
+"""Serialization errors."""
 
 from epochfence.errors import EpochfenceError
 
 
 class DecodeError(EpochfenceError):
-    """The bytes are no value of the schema. The processor decides UNDECODABLE.
+    """The bytes are invalid for the schema. The processor rejects such an input as UNDECODABLE.
 
-    The message names the place and the cause. It never contains the bytes, because they may be secret.
+    The message gives the position and cause but never the bytes, which may contain secrets.
     """
 
 
 class EncodeError(ValueError):
-    """The caller's value does not fit the schema, for example a number over 64 bits."""
+    """A value is invalid for the schema, such as an integer that exceeds 64 bits."""
 
 
 class UnsupportedSchemaError(ValueError):
-    """A bug in this program: the compiler does not know a shape in the schema, or the schema does not fit its
-    classes."""
+    """A schema uses an unsupported type or does not match its classes. For a bundled schema, this is a bug."""

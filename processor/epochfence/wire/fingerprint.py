@@ -1,5 +1,7 @@
-"""The fingerprint that names a schema in a value's header and in the topic `schemas`: the CRC-64-AVRO of its canonical
-form."""
+"""Avro schema fingerprints: the CRC-64-AVRO of a schema's canonical form.
+
+A fingerprint identifies the writer's schema in each value's header, and is that schema's key in the `schemas` topic.
+"""
 
 import json
 from collections.abc import Mapping
@@ -14,9 +16,9 @@ FINGERPRINT_BYTES = 8
 
 
 def fingerprint(schema: Mapping[str, Any]) -> bytes:
-    """The eight bytes of a schema's fingerprint in the order of a single-object header: little-endian.
+    """Return the 8-byte little-endian fingerprint, which ignores docs, defaults and aliases.
 
-    Docs, defaults and aliases do not change it. Raises UnsupportedSchemaError if the schema is not an Avro schema.
+    Raises UnsupportedSchemaError if the schema is not valid Avro.
     """
     try:
         canonical = fastavro.schema.to_parsing_canonical_form(dict(schema))
@@ -26,27 +28,20 @@ def fingerprint(schema: Mapping[str, Any]) -> bytes:
 
 
 def fingerprint_key(fingerprint: bytes) -> str:
-    """The key of a schema in the topic `schemas`: 16 lower-case hex digits, in the order of the header's bytes."""
+    """Format a fingerprint as a `schemas` topic key: 16 lowercase hex digits."""
     if len(fingerprint) != FINGERPRINT_BYTES:
         raise ValueError(f"a fingerprint has {FINGERPRINT_BYTES} bytes, not {len(fingerprint)}")
     return fingerprint.hex()
 
 
-# ---- keys in the topic `schemas` --------------------------------------------------------------------------------
-# The keys of the topic `schemas`. They are not in the module that writes the topic, because an audit only reads.
-
-
-@lru_cache(64)  # each takes a millisecond, and a start meets each text twice
+# Fingerprinting takes about 1 ms, and startup sees each schema twice.
+@lru_cache(64)
 def schema_key(text: str) -> str:
-    """The key in `schemas` of a schema that is given as JSON text.
-
-    Raises ValueError if the text is not JSON, or not a schema.
-    """
+    """Return the topic key for a schema's JSON text. Raises ValueError if the text is not a valid schema."""
     return fingerprint_key(fingerprint(json.loads(text)))
 
 
 def is_under_its_key(key: str, text: str | None) -> bool:
-    """Whether a value of `schemas` has the right key."""
     try:
         return text is not None and schema_key(text) == key
     except (ValueError, RecursionError):  # RecursionError: too many nested brackets

@@ -1,7 +1,10 @@
-"""Reads events and writes decisions as JSON Lines, for the command line (docs/reference/json-lines.md).
+"""Parse events and format decisions as JSON Lines for the CLI (docs/reference/json-lines.md).
 
-A typed line can release a call. So this module never guesses. If a value has exactly one meaning, it is accepted in any
-spelling. Otherwise it is refused, and the error names the field, the cause and the allowed values.
+Example line: `{"type": "timeout", "call_id": "7", "epoch": 1, "cause": "DEADLINE"}`
+
+`epochfence fold` decides such lines offline, and `epochfence send` writes them to the log. A hand-typed line can
+trigger a real tool or undo, so the parser never guesses. It accepts any unambiguous spelling of a value, and otherwise
+reports the field, the cause and the allowed values.
 """
 
 import base64
@@ -36,22 +39,22 @@ _SHOWN = 60
 
 
 class LineError(TextError):
-    """The reason why a line is not an event. `fold` decides UNDECODABLE for it, and `send` refuses it."""
+    """A line is not a valid event. `fold` decides it as UNDECODABLE, and `send` fails."""
 
 
 @dataclass(frozen=True, slots=True)
 class EventLine:
-    """An event from a line, with the line's other values."""
+    """A parsed event, with metadata that only `fold` uses."""
 
     event: Event
     timestamp_ms: int
-    """The broker's timestamp in the line (only for `fold`), otherwise 0."""
+    """The simulated broker timestamp, or 0."""
     incarnation_left_out: bool
-    """Whether a Result or Compensation has no incarnation (only for `fold`). Then it gets the call's."""
+    """Whether the caller must fill in the call's current incarnation (the offset that opened it)."""
 
 
 class _Real(float):
-    """A number with a point or an exponent, a very long one, or NaN. `text` has all digits, because a float rounds."""
+    """A JSON number that did not parse as an int. `text` keeps the original digits, which the float may round."""
 
     text: str
 
@@ -62,11 +65,11 @@ class _Real(float):
 
 
 def read_event(line: bytes, number: int, *, now_ms: int | None = None) -> EventLine:
-    """Read the line with this number, counted from 0. Raises LineError.
+    """Parse one line or raise LineError. The 0-based `line_index` is the default event_id.
 
-    A sender gives `now_ms`. Then the line has no broker timestamp, and `now_ms` replaces a missing occurred_at_ms. A
-    Result or Compensation must state its incarnation. A field without which the event would be rejected must not be
-    missing, but it may be null.
+    Pass `now_ms` for an event that will be sent. It is the default for `occurred_at_ms` and makes parsing stricter:
+    `timestamp_ms` is not allowed, results and compensations need an incarnation, and nullable fields that the processor
+    requires must be present, if only as an explicit null.
     """
     values = _object(line)
     if "type" not in values:
@@ -127,7 +130,7 @@ def _object(line: bytes) -> dict[str, Any]:
 
 
 def _named(text: str, place: int) -> str:
-    """The name of the character if it is invisible or looks like another one. Editors insert such characters."""
+    """Return an error suffix that names an invisible or non-ASCII character, such as an editor's smart quote."""
     character = text[place : place + 1]
     if not character or " " < character <= "~":
         return ""
@@ -175,13 +178,13 @@ def _field(field: dict[str, Any], values: dict[str, Any]) -> Any:
 
 
 def _shown(value: Any) -> str:
-    """The typed value, shortened. Do not use it for arguments and payloads."""
+    """Truncate a value for an error message. Never use this for arguments or payloads, which may be secret."""
     text = value.text if isinstance(value, _Real) else json.dumps(value, ensure_ascii=False)
     return text if len(text) <= _SHOWN else text[:_SHOWN] + "…"
 
 
 def _symbol(name: str, kind: dict[str, Any], value: Any) -> StrEnum:
-    # Change only ASCII letters, because upper() also turns other letters into an S.
+    # Only normalize ASCII, because upper() maps some non-ASCII letters to ASCII ones.
     symbol = value.strip().upper() if isinstance(value, str) and value.isascii() else value
     if symbol not in kind["symbols"] or symbol == Outcome.UNRECOGNIZED:
         raise LineError(f"{name} is none of {', '.join(kind['symbols'][:-1])}, but {_shown(value)}")
@@ -202,7 +205,7 @@ def _string(name: str, value: Any) -> str:
 
 
 def _integer(name: str, value: Any) -> int:
-    """5000, 5000.0 and "5000" are the same number."""
+    """Accept 5000, 5000.0 and "5000" alike."""
     number = value
     if isinstance(value, _Real):
         number = _exactly(value.text)
@@ -215,10 +218,10 @@ def _integer(name: str, value: Any) -> int:
 
 
 def _exactly(text: str) -> int | None:
-    """The text as a 64-bit integer, or None."""
     try:
         number = Decimal(text)
-        within = _INT64[0] <= number <= _INT64[-1]  # checked first, because 1e999999999 written out fills the memory
+        # Check the range before calling int(), which would exhaust memory on 1e999999999.
+        within = _INT64[0] <= number <= _INT64[-1]
     except DecimalException:  # NaN, or a huge exponent
         return None
     return int(number) if within and number == int(number) else None
@@ -244,7 +247,7 @@ def _from_base64(name: str, text: Any) -> bytes:
         decoded = base64.b64decode(text.encode("ascii"), validate=True) if isinstance(text, str) else None
     except (binascii.Error, UnicodeEncodeError):
         decoded = None
-    # Python's decoder accepts too much padding and unused bits, so that two texts would give the same bytes.
+    # Require a round trip, because b64decode tolerates excess padding and non-zero trailing bits.
     if decoded is None or base64.b64encode(decoded).decode("ascii") != text:
         raise LineError(f"{name} is not strict base64")
     return decoded
@@ -254,10 +257,7 @@ _CANONICAL = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_asci
 
 
 def canonical_json(value: Any) -> str:
-    """JSON data as its canonical text: sorted names, no white space, no unneeded escapes.
-
-    Raises ValueError for a number that JSON does not have.
-    """
+    """Serialize with sorted keys, no whitespace and minimal escaping. Raises ValueError for NaN or infinity."""
     return _CANONICAL.encode(value)
 
 
@@ -269,7 +269,7 @@ def _encoded(name: str, value: str) -> bytes:
 
 
 def write_decision(decision: Decision, *, decided: bool = True) -> bytes:
-    """A decision as one line. Without `decided` its decided_at_ms is null, as in `fold`, which reads no clock."""
+    """Encode a decision as one line. `fold` has no clock and passes `include_timestamp=False`."""
     values = {"type": "decision", **to_json(decision)}
     if not decided:
         values["decided_at_ms"] = None
@@ -277,7 +277,7 @@ def write_decision(decision: Decision, *, decided: bool = True) -> bytes:
 
 
 def to_json(value: Any) -> Any:
-    """A value of the protocol as JSON data: Avro's field names, bytes that are UTF-8 as a string, digests in hex."""
+    """Convert a protocol value to JSON data. Digests become hex, and other bytes text or `{"base64": ...}`."""
     if value is None or isinstance(value, str | int):
         return str(value) if isinstance(value, StrEnum) else value
     if isinstance(value, bytes):

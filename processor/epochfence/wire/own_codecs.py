@@ -1,7 +1,7 @@
-"""The codecs of this program's own schemas. Each is compiled from its schema at its first use.
+"""Cached encoders and decoders for the bundled Avro schemas.
 
-If hatch_build.py has compiled the hot path to machine code, the package `epochfence.wire.written` has a module with the
-text of each codec, and its function is used. The text of an encoder is then another one.
+A schema is identified by name: `decision` for the current version, `earlier/1/decision` for a legacy one. Codecs are
+generated on first use, unless the wheel ships them precompiled by mypyc (see hatch_build.py).
 """
 
 from functools import cache
@@ -25,37 +25,35 @@ WRITTEN = "epochfence.wire.written"
 
 @cache
 def own_encoder(schema: str) -> Encoder:
-    """The encoder of a schema by its name: `decision`, or `earlier/1/decision`."""
     source = encoder_source(schema)
     return cast(Encoder, _written(source) or source.function())
 
 
 @cache
 def own_decoder(schema: str) -> Decoder:
-    """The decoder of a schema by its name."""
     source = decoder_source(schema)
     return cast(Decoder, _written(source) or source.function())
 
 
 @cache
 def forms(schema: str) -> dict[bytes, str]:
-    """Fingerprint -> name, for each released form of a schema, today's last."""
+    """Map the fingerprint of each released version of a schema to its name, oldest first."""
     names = (*(form for form in earlier_schema_names() if _today(form) == schema), schema)
     return {fingerprint(load_schema(name)): name for name in names}
 
 
 @cache
 def released_shapes(schema: str) -> dict[str, Record]:
-    """Name -> shape, for each released form of a schema.
+    """Map the name of each released version of a schema to its type tree.
 
-    Docs, defaults, namespaces and Java's hints are no part of a shape, so a registered copy may differ in them.
+    The trees omit docs, defaults, namespaces and Java hints, so a registry's copy matches even if those differ.
     """
     return {form: parse_record(load_schema(form)) for form in forms(schema).values()}
 
 
 @cache
 def checkpoint_encoders() -> dict[bytes, Encoder]:
-    """Fingerprint -> encoder of the checkpoint, for each form of `decision`."""
+    """Map the fingerprint of each `decision` schema version to the encoder for its embedded checkpoint."""
     return {
         named: own_encoder(schema_in(int(_version(form)), "checkpoint") if _version(form) else "checkpoint")
         for named, form in forms("decision").items()
@@ -64,16 +62,16 @@ def checkpoint_encoders() -> dict[bytes, Encoder]:
 
 @cache
 def encoder_source(schema: str) -> EncoderSource:
-    """The text of an encoder, and the objects that it names."""
     classes = CLASSES
-    if _version(schema):  # a dataclass may have more fields, and is read by their names
+    # Dataclasses may have gained fields since this version. Omit them so that they are read by name, unchecked.
+    if _version(schema):
         classes = {name: kind for name, kind in CLASSES.items() if issubclass(kind, tuple)}
     return EncoderSource(parse_record(load_schema(schema)), classes, ENUMS, _version(schema))
 
 
 @cache
 def appending_source(schema: str) -> "AppendingSource":
-    """The text of the same encoder for compiled code, and the objects that it names."""
+    """Generate the encoder variant that hatch_build.py compiles."""
     from epochfence.wire.compiler_append import AppendingSource
 
     return AppendingSource(parse_record(load_schema(schema)), ENUMS, _version(schema))
@@ -81,25 +79,22 @@ def appending_source(schema: str) -> "AppendingSource":
 
 @cache
 def decoder_source(schema: str) -> DecoderSource:
-    """The text of a decoder, and the objects that it names."""
-    # A symbol from a newer writer is read as UNRECOGNIZED. It makes a whole event undecodable. In a decision the reader
-    # handles it.
+    # UNRECOGNIZED stands for a newer writer's enum symbol. It makes an event undecodable, but readers of decisions
+    # handle it themselves.
     refuse = _today(schema) in EVENT_SCHEMAS.values()
     return DecoderSource(parse_record(load_schema(schema)), CLASSES, ENUMS, refuse, _version(schema))
 
 
 def _today(form: str) -> str:
-    """The schema's name without its version."""
     return form.rpartition("/")[2]
 
 
 def _version(form: str) -> str:
-    """The version of an earlier form: `1`, `2` …; empty for today's."""
+    """Return "1" for `earlier/1/decision`, or "" for a current schema."""
     return form.split("/")[1] if "/" in form else ""
 
 
 def _written(source: EncoderSource | DecoderSource) -> object:
-    """The function from its compiled module, or None without such modules."""
     if find_spec(WRITTEN) is None:
         return None
     return getattr(import_module(f"{WRITTEN}.{source.name}"), source.name)

@@ -1,7 +1,7 @@
-"""Finds schemas by their id in a registry with the Confluent API. Only values in Confluent's framing need it.
+"""A Confluent Schema Registry client that waits out outages.
 
-If the registry does not answer, that does not mean "no such schema", because then a short outage would make a value
-UNDECODABLE for ever. So a lookup waits, and reports it, until the registry answers or the process must stop.
+An outage must never look like "no such schema", or a valid event would be permanently rejected as UNDECODABLE. Lookups
+therefore log and retry until the registry responds or the process shuts down.
 """
 
 import time
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
     from confluent_kafka.schema_registry import SchemaRegistryClient
 
 MAX_SCHEMA_ID = (1 << 31) - 1
-"""Ids are positive 32-bit numbers. Others are not looked up, because registries answer them in different ways."""
+"""Ids outside the positive int32 range are not requested, because registries respond to them inconsistently."""
 MAX_CACHED = 4096
 _NO_SUCH_SCHEMA = (404, 40403)
-"""HTTP status and error code of the API. A 404 without the code comes from another server at a wrong address."""
+"""HTTP status and API error code. A 404 without this code means that the URL does not point to a registry."""
 _STOP_CHECK_S = 0.05
 
 
 class Registry:
-    """Looks up schemas. It keeps those that it has found, because an id never changes its meaning."""
+    """Fetches and registers schemas. Schema ids are immutable, so hits are cached."""
 
     def __init__(
         self,
@@ -38,12 +38,11 @@ class Registry:
         first_wait_ms: int = 100,
         longest_wait_ms: int = 5_000,
     ) -> None:
-        """`url` has one address, or several with commas.
+        """Create a client for one URL or a comma-separated list.
 
-        The user and password of the first address apply to all, and never appear in a message. `stop` says that the
-        process must stop. `log` gets a line for each wait. A wait doubles from `first_wait_ms` to `longest_wait_ms`.
-        `timeout_ms` limits each step of a request (connect, read). Raises UsageError if the url is wrong, or if the
-        extra `registry` is not installed.
+        The first URL's credentials apply to all and never appear in messages. `log` receives one line per retry.
+        `timeout_ms` applies separately to connecting and reading. Raises UsageError if a URL is invalid or the
+        `registry` extra is not installed.
         """
         parts = _split(url)
         self._shown = ", ".join(_without_credentials(part) for part in parts)
@@ -55,11 +54,9 @@ class Registry:
         self._client = _open_client(parts, timeout_ms)
 
     def schema_by_id(self, schema_id: int) -> str | None:
-        """The Avro schema with this id as JSON text, or None if the registry has no such schema.
+        """Return the schema's JSON text, or None if it does not exist, is not Avro, or references other schemas.
 
-        None also means that it is another type of schema, or refers to other schemas. Its values are UNDECODABLE, so a
-        writer must register one complete schema. Raises ClusterError if the process must stop before the registry
-        answers.
+        Raises ClusterError if shutdown is requested before the registry responds.
         """
         if not 1 <= schema_id <= MAX_SCHEMA_ID:
             return None
@@ -76,15 +73,16 @@ class Registry:
         return text
 
     def register(self, subject: str, text: str) -> int:
-        """Register an Avro schema, unless the subject has it already, and return its id.
+        """Return the schema's id under `subject`, registering it if necessary.
 
-        Raises UsageError if the registry refuses it, and ClusterError if it does not answer.
+        Raises UsageError if the registry rejects it, and ClusterError if the registry is unavailable.
         """
         from confluent_kafka.schema_registry import Schema, SchemaRegistryError
 
         schema, said = Schema(text, "AVRO"), f"could not register {subject}: the schema registry at {self._shown}"
         try:
-            with suppress(SchemaRegistryError):  # a user who may only read can use a schema that is there
+            # Look it up first, so that read-only credentials work for an existing schema.
+            with suppress(SchemaRegistryError):
                 if (known := self._client.lookup_schema(subject, schema).schema_id) is not None:
                     return int(known)
             return int(self._client.register_schema(subject, schema))
@@ -93,19 +91,20 @@ class Registry:
             raise (UsageError if status < 500 else ClusterError)(
                 f"{said} answers HTTP {status}{_hint(status)}"
             ) from None
-        except Exception as error:  # noqa: BLE001 - after any error of the HTTP client there is no answer
+        except Exception as error:  # noqa: BLE001 - any HTTP client error means "unavailable"
             raise ClusterError(f"{said} does not answer ({type(error).__name__})") from None
 
     def close(self) -> None:
-        """Close the connections. A second call does nothing."""
-        if hasattr(self._client, "close"):  # confluent-kafka has it from 2.16 on
+        """Close the connections. Safe to call twice."""
+        # close() was added in confluent-kafka 2.16.
+        if hasattr(self._client, "close"):
             self._client.close()
 
     def _ask(self, schema_id: int) -> tuple[bool, str | None, str | None]:
-        """Send one request. Returns whether the id exists, its Avro text, and the reason if there was no answer."""
+        """Make one attempt and return `(exists, avro_text, failure)`. A failure message means "retry"."""
         from confluent_kafka.schema_registry import SchemaRegistryError
 
-        # The client would store an answer without a schema and repeat it for ever.
+        # Otherwise the client would cache a response that has no schema and return it forever.
         self._client.clear_caches()  # type: ignore[no-untyped-call]
         try:
             schema = self._client.get_schema(schema_id)
@@ -113,7 +112,7 @@ class Registry:
             if (error.http_status_code, error.error_code) == _NO_SUCH_SCHEMA:
                 return False, None, None
             return False, None, f"answers HTTP {error.http_status_code}{_hint(error.http_status_code)}"
-        except Exception as error:  # noqa: BLE001 - after any error of the HTTP client there is no answer
+        except Exception as error:  # noqa: BLE001 - any HTTP client error means "unavailable"
             return False, None, f"does not answer ({type(error).__name__})"
         if schema.schema_type not in (None, "AVRO") or schema.references:
             return True, None, None
@@ -144,22 +143,22 @@ def _open_client(parts: list[SplitResult], timeout_ms: int) -> "SchemaRegistryCl
         raise UsageError(f"a schema registry needs the extra `registry`: {install_command('registry')}") from None
     options: dict[str, object] = {
         "url": ",".join(_without_credentials(part) for part in parts),
-        # In seconds. Without it a registry that accepts a connection and never answers would block a partition for
-        # ever.
+        # Without a timeout, a hung registry would block the partition forever.
         "timeout": timeout_ms / 1000,
-        # This class waits itself, because the client would not notice a request to stop.
+        # Registry does the retrying, because the client's own retries would ignore shutdown.
         "max.retries": 0,
     }
     if parts[0].username is not None:
-        # Not in the url, because the HTTP client logs it.
+        # Keep credentials out of the URL, which the HTTP client logs.
         options["basic.auth.user.info"] = f"{unquote(parts[0].username)}:{unquote(parts[0].password or '')}"
     return SchemaRegistryClient(options)
 
 
 def _split(url: str) -> list[SplitResult]:
-    """The addresses in `url`. The UsageError does not contain the url, because it may hold a password."""
+    """Parse a comma-separated list. The error omits the input, which may contain a password."""
     try:
         parts = [urlsplit(one.strip()) for one in url.split(",")]
+        # Reading .port raises ValueError for an invalid port.
         good = all(part.scheme in ("http", "https") and part.hostname and (part.port or 1) for part in parts)
     except ValueError:
         good = False

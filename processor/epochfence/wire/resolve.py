@@ -1,7 +1,7 @@
-"""Reads values of other writers' schemas as values of this program's schemas: Avro's schema resolution, by fastavro.
+"""Decode values written with a foreign schema, using fastavro's Avro schema resolution.
 
-fastavro is not strict enough for a processor. So it only gets bytes that walker.py has checked, and a copy of the
-schema with known parts. Its output is converted with a check of every type.
+fastavro is too lenient for untrusted input. It only receives a sanitized copy of the writer's schema and bytes that
+have passed `validate_value`, and its output is type-checked while being converted to the protocol classes.
 """
 
 import io
@@ -31,20 +31,18 @@ from epochfence.wire.shapes import (
 from epochfence.wire.walker import MAX_DEPTH, walk
 
 MAX_SCHEMA_CHARACTERS = 1_000_000
-"""The longest text of a schema that is read."""
-# The parts of a schema that decide how a value is read. Docs are not copied. Neither are logical types, because
-# fastavro would give a datetime for a long, and fastavro's own marks for a parsed schema.
+# The keys that affect decoding. This drops docs, fastavro's "already parsed" markers, and logical types, for which
+# fastavro would return a datetime instead of a long.
 _SCHEMA_PARTS = ("type", "name", "namespace", "aliases", "fields", "symbols", "items", "values", "size", "default")
 _FIELD_PARTS = ("name", "aliases", "default")
 _RANGES = {"int": range(-(1 << 31), 1 << 31), "long": range(-(1 << 63), 1 << 63)}
 
 
 class SchemaResolver:
-    """A decoder for a pair of schemas: the writer's as JSON text, and this program's as `json.loads` gives it.
+    """A decoder from a writer's schema (JSON text) to a bundled reader schema (parsed JSON).
 
-    (buffer, offset) -> (value, offset after it), with the classes of `compile_decoder`. The caller checks that the
-    whole buffer was used. The writer's schema never makes the constructor fail. If it is wrong or does not fit, each
-    call fails, so a caller can keep the resolver like any other.
+    An invalid or incompatible writer's schema fails each call instead of the constructor, so that the resolver can be
+    cached either way.
     """
 
     def __init__(
@@ -56,7 +54,7 @@ class SchemaResolver:
         *,
         refuse_unrecognized: bool = False,
     ) -> None:
-        """Raises UnsupportedSchemaError if this program's schema does not fit its classes."""
+        """Raises UnsupportedSchemaError if the reader schema does not match the classes."""
         self._shape = parse_record(reader_schema)
         self._converter = _Converter(classes, enums, refuse_unrecognized)
         self._converter.check(self._shape)
@@ -65,7 +63,7 @@ class SchemaResolver:
         self._writer: Any = None
         self._failure: str | None = None
         self.writer_shape: Record | None = None
-        """The shape of the writer's values, if its schema is valid and has only types that the compiler knows."""
+        """The writer's type tree, or None if its schema is invalid or uses types that shapes.py does not support."""
         try:
             schema = self._copy_writer(writer_schema)
             self._writer = self._parse_writer(schema)
@@ -76,14 +74,14 @@ class SchemaResolver:
             self.writer_shape = parse_record(schema)
 
     def __call__(self, buffer: bytes, offset: int) -> tuple[Any, int]:
-        """For any bytes this raises only DecodeError."""
+        """Return `(value, next_offset)` or raise DecodeError. The caller must check for trailing bytes."""
         if self._failure is not None:
             raise DecodeError(self._failure)
         end = walk(self._writer, self._named, buffer, offset)
         stream = io.BytesIO(buffer[offset:end])
         try:
             read = fastavro.schemaless_reader(stream, self._writer, self._reader)
-        except MemoryError:  # a fault of this machine must not become a decision
+        except MemoryError:  # a local failure must not be logged as UNDECODABLE
             raise
         except Exception as error:  # noqa: BLE001 - the library raises many types for a schema that does not resolve
             raise DecodeError(f"the writer's schema does not resolve to {self._shape.name}: {_kind(error)}") from None
@@ -92,7 +90,7 @@ class SchemaResolver:
         return self._converter.convert(self._shape, read), end
 
     def offset_of(self, field: str, buffer: bytes, offset: int) -> int:
-        """The offset of a field of the value at `offset`. Raises DecodeError, also if there is no such field."""
+        """Return where `field` starts in the record at `offset`. Raises DecodeError if it cannot be found."""
         if self._failure is not None:
             raise DecodeError(self._failure)
         for written in self._writer["fields"]:
@@ -121,12 +119,11 @@ class SchemaResolver:
             return fastavro.parse_schema(schema, named_schemas=self._named)
         except MemoryError:
             raise
-        except Exception as error:  # noqa: BLE001 - as above: the text is not ours
+        except Exception as error:  # noqa: BLE001 - fastavro raises many types for an invalid schema
             raise DecodeError(f"the writer's schema is not an Avro schema: {_kind(error)}") from None
 
 
 def _copy_schema(schema: Any, depth: int) -> Any:
-    """Copy the parts of a schema that decide how a value is read. Raises DecodeError if it is nested too deep."""
     if depth > MAX_DEPTH:
         raise DecodeError(f"the writer's schema nests deeper than {MAX_DEPTH}")
     if isinstance(schema, list):
@@ -160,7 +157,7 @@ class _Converter:
         self.refuse_unrecognized = refuse_unrecognized
 
     def check(self, shape: Shape) -> None:
-        """Raises UnsupportedSchemaError when a type has no class that fits."""
+        """Raise UnsupportedSchemaError unless every record and enum has a matching class."""
         match shape:
             case Record():
                 record_class(shape, self.classes)
@@ -209,5 +206,5 @@ class _Converter:
 
 
 def _kind(error: Exception) -> str:
-    """The type of a library's error, because its text may contain the value."""
+    """Return only the exception type, because its message may leak the value."""
     return type(error).__name__

@@ -1,6 +1,6 @@
-"""The partition of a call: the murmur2 hash of its key, as in Kafka's Java client.
+"""Map call ids to Kafka keys and partitions, using murmur2 like the Java client.
 
-librdkafka's default is CRC32, which gives another partition. Records that are sent with it are MISROUTED.
+librdkafka defaults to CRC32 instead. Records that it sends to another partition are rejected as MISROUTED.
 """
 
 import sys
@@ -17,8 +17,7 @@ _MASK: Final = 0xFFFFFFFF
 
 
 def murmur2_partition(key: bytes, partition_count: int) -> int:
-    """The partition of a key by Kafka's Utils.murmur2. Releases of confluent_kafka before 2.13 do not offer this
-    function."""
+    """Partition a key with a port of Kafka's `Utils.murmur2`, which confluent_kafka only exposes since 2.13."""
     length: i64 = len(key)
     value: i64 = 0x9747B28C ^ length
     at: i64 = 0
@@ -43,7 +42,7 @@ def _little_endian(data: bytes, start: "i64", end: "i64") -> "i64":
 
 
 def _first_murmur2(key: bytes, partition_count: int) -> int:
-    """Put librdkafka's faster function in place."""
+    """On first use, rebind `murmur2` to librdkafka's faster implementation if available."""
     global murmur2
     import confluent_kafka
 
@@ -55,20 +54,20 @@ murmur2: Callable[[bytes, int], int] = _first_murmur2
 
 
 def partition_of(key: bytes, partition_count: int) -> int:
-    """The partition of a key, 0 to partition_count - 1."""
-    if "confluent_kafka" not in sys.modules:  # a client of a file: the import costs more than thousands of hashes
+    # Clients of a SQLite log never import confluent_kafka, and the import costs more than thousands of hashes.
+    if "confluent_kafka" not in sys.modules:
         return murmur2_partition(key, partition_count)
     return murmur2(key, partition_count)
 
 
 def lies_in(partition: int, key: bytes | None, partition_count: int) -> bool:
-    """Whether a record with this key belongs to the partition. A record without a key belongs to none."""
     return key is not None and murmur2(key, partition_count) == partition
 
 
 def key_of(call_id: object) -> bytes:
-    """The key of a call's records in every topic. Raises UsageError if the call_id is no text or not valid Unicode."""
-    if type(call_id) is not str:  # with the annotation `str`, compiled code would raise TypeError first
+    """Return the Kafka key for a call id. Raises UsageError unless it is a string encodable as UTF-8."""
+    # The parameter is typed `object` because mypyc would raise TypeError before this check.
+    if type(call_id) is not str:
         must_be(str, call_id=call_id)
     try:
         return cast(str, call_id).encode("utf-8")

@@ -1,4 +1,4 @@
-"""Maps the schemas in schemas/*.avsc to the classes of the protocol."""
+"""Map the Avro schemas in schemas/*.avsc to their topics and Python classes."""
 
 import json
 from enum import StrEnum
@@ -41,7 +41,7 @@ CLASSES: dict[str, type] = {
     "CallRecord": records.CallRecord,
     "RememberedOrphan": records.RememberedOrphan,
 }
-"""Avro record name -> the class whose fields are the record's, in the schema's order."""
+"""Avro record name -> Python class with the same fields in the same order."""
 
 ENUMS: dict[str, type[StrEnum]] = {
     "EventType": vocabulary.EventType,
@@ -60,14 +60,15 @@ ENUMS: dict[str, type[StrEnum]] = {
     "CommittedBy": vocabulary.CommittedBy,
     "Action": vocabulary.Action,
 }
-"""Avro enum name -> the enum that has its symbols."""
+"""Avro enum name -> Python enum."""
 
 
 @cache
 def load_schema(name: str) -> dict[str, Any]:
-    """A schema from schemas/ as parsed JSON, by the name of its file, such as `tool_call`. Do not change it."""
+    """Return a bundled schema such as `tool_call` as parsed JSON. The result is shared, so do not mutate it."""
     schema: dict[str, Any] = json.loads(schema_text(name))
     return schema
 
 
-preload_schemas()  # at the import, because a client first uses them on its event loop
+# Read the files at import time, so that first use does not block a client's event loop.
+preload_schemas()

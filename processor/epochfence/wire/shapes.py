@@ -1,7 +1,7 @@
-"""An Avro schema as a small tree of typed values, which the compilers and the resolver use.
+"""Parse an Avro schema into a typed tree of *shapes*, for the codec generators and the schema resolver.
 
-It has only the shapes that `schemas/` needs: records of string, bytes, long, int, boolean, enum, fixed, ["null", X],
-nested records, arrays and maps. All others are refused by name.
+Only what the bundled schemas need is supported: string, bytes, long, int, boolean, enum, fixed, ["null", X], records,
+arrays and maps. For example, `["null", "long"]` becomes `Nullable(Primitive("long"))`.
 """
 
 import dataclasses
@@ -20,7 +20,8 @@ UNRECOGNIZED = "UNRECOGNIZED"
 PrimitiveName = Literal["string", "bytes", "long", "int", "boolean"]
 PRIMITIVES = ("string", "bytes", "long", "int", "boolean")
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-_FIELD_NAME = re.compile(r"[A-Za-z][A-Za-z0-9]*(_[A-Za-z0-9]+)*")  # two underscores join a path in the compiled source
+# No double underscores: generated code uses them to join nested field names.
+_FIELD_NAME = re.compile(r"[A-Za-z][A-Za-z0-9]*(_[A-Za-z0-9]+)*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +55,6 @@ class Array:
 
 @dataclass(frozen=True, slots=True)
 class Map:
-    """An Avro map from strings to items of one shape."""
-
     item: "Shape"
 
 
@@ -75,10 +74,7 @@ Shape = Primitive | Fixed | Enum | Nullable | Array | Map | Record
 
 
 def parse_record(schema: Mapping[str, Any]) -> Record:
-    """The shape of a record schema, as `json.loads` gives it. Types lose their namespace.
-
-    Raises UnsupportedSchemaError with the name of the type or field.
-    """
+    """Parse a record schema from JSON data, dropping namespaces. Raises UnsupportedSchemaError."""
     shape = _Parser().shape(schema, "")
     if not isinstance(shape, Record):
         raise UnsupportedSchemaError(f"a record is needed, not {_describe(shape)}")
@@ -86,7 +82,6 @@ def parse_record(schema: Mapping[str, Any]) -> Record:
 
 
 def min_size(shape: Shape) -> int:
-    """The smallest size of a value of this shape, in bytes."""
     match shape:
         case Record():
             return sum(min_size(field.shape) for field in shape.fields)
@@ -97,10 +92,9 @@ def min_size(shape: Shape) -> int:
 
 
 def record_class(record: Record, classes: Mapping[str, type], *, earlier: bool = False) -> type:
-    """The class of a record. As far as its fields are known, they must be the schema's fields in the same order.
+    """Return the record's class, or raise UnsupportedSchemaError if its fields differ from the schema's.
 
-    An `earlier` schema may lack some fields, which then have defaults in the class. Raises UnsupportedSchemaError if
-    class and schema differ, because values would be swapped without an error.
+    Order matters, because positional construction would silently swap values. A legacy schema may omit fields.
     """
     cls = classes.get(record.name)
     if cls is None:
@@ -117,9 +111,9 @@ def record_class(record: Record, classes: Mapping[str, type], *, earlier: bool =
 
 
 def enum_members(enum: Enum, enums: Mapping[str, type[StrEnum]]) -> tuple[StrEnum | None, ...]:
-    """The member for each symbol, in the schema's order. None stands for UNRECOGNIZED if the class does not have it.
+    """Return the enum members in schema order.
 
-    Raises UnsupportedSchemaError if there is no class, or if it lacks another symbol.
+    The class may lack UNRECOGNIZED, which maps to None. Any other mismatch raises UnsupportedSchemaError.
     """
     cls = enums.get(enum.name)
     if cls is None:
@@ -132,7 +126,7 @@ def enum_members(enum: Enum, enums: Mapping[str, type[StrEnum]]) -> tuple[StrEnu
 
 
 class _Parser:
-    """Walks a schema once; `named` holds the types defined so far, by full name."""
+    """A single-use parser that tracks named types to resolve references and detect recursion."""
 
     def __init__(self) -> None:
         self.named: dict[str, Fixed | Enum | Record] = {}
@@ -220,7 +214,7 @@ def _describe(thing: object) -> str:
 
 
 def annotation(shape: Shape) -> str:
-    """The Python type of a shape's values, as source."""
+    """Return the Python type annotation for a shape, as source code."""
     match shape:
         case Primitive():
             return {"string": "str", "bytes": "bytes", "long": "int", "int": "int", "boolean": "bool"}[shape.name]

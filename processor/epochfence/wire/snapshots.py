@@ -1,4 +1,9 @@
-"""The bytes of a snapshot: JSON in zlib's format, whose checksum reveals damage (protocol, *Snapshots*)."""
+"""Serialize snapshots as zlib-compressed JSON. The zlib checksum detects corruption.
+
+A snapshot lists a partition's unfinished calls, so that a new client need not read the whole log. It is stored in a
+record header of a decision with a checkpoint, and tied to it by the checkpoint's chain hash. Each call has *marks*: the
+sequence numbers of its decisions, negated for a failed undo that escalates it.
+"""
 
 import json
 import zlib
@@ -13,7 +18,6 @@ _MAX_JSON_BYTES = 16 << 20
 
 
 def encode_snapshot(snapshot: Snapshot, checkpoint: Checkpoint) -> bytes:
-    """The header for the decision that has this checkpoint."""
     fields = {
         "format": _FORMAT,
         "chain": checkpoint.chain.decisions.hex(),
@@ -24,7 +28,7 @@ def encode_snapshot(snapshot: Snapshot, checkpoint: Checkpoint) -> bytes:
 
 
 def decode_snapshot(header: bytes, checkpoint: Checkpoint | None) -> Snapshot:
-    """The snapshot in the header of a decision with this checkpoint. Raises DecodeError."""
+    """Decode a header value. Raises DecodeError if it is corrupt or was not written for `checkpoint`."""
     try:
         unpacker = zlib.decompressobj()
         text = unpacker.decompress(header, _MAX_JSON_BYTES)

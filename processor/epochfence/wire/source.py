@@ -1,4 +1,4 @@
-"""Builds Python source line by line and keeps it, so that tracebacks can show it."""
+"""Build and execute the Python source of generated codecs, keeping it available for tracebacks."""
 
 import __future__
 
@@ -12,19 +12,18 @@ from epochfence.wire.shapes import Record
 
 
 def function_name(does: str, record: Record, version: str) -> str:
-    """The name of a codec's function and module: `decode_Decision`, or `decode_Decision_1` for an earlier form."""
+    """Return a name such as `decode_Decision`, or `decode_Decision_1` for a legacy schema version."""
     return f"{does}_{record.name}{version and f'_{version}'}"
 
 
 class SourceBuilder:
-    """The text of a function, and the objects that it refers to by name.
+    """Accumulates the source of the function `name` and the globals it needs.
 
-    The type annotations in it are for readers and mypyc. They are not evaluated here.
+    Annotations in the source are for readers and mypyc, and are not evaluated.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
-        """The name of the function."""
         self.lines: list[str] = []
         self.globals: dict[str, Any] = {}
         self._depth = 0
@@ -38,14 +37,14 @@ class SourceBuilder:
 
     @contextmanager
     def block(self, opening: str) -> Iterator[None]:
-        """The lines inside this block are indented under `opening`."""
+        """Emit `header` and indent the lines emitted inside the `with` body."""
         self.line(opening)
         self._depth += 1
         yield
         self._depth -= 1
 
     def bind(self, name: str, value: object) -> str:
-        """Give `value` a name in the source: `name`, with a number if the name is taken."""
+        """Add `value` to the globals and return its name, suffixed if `name` clashes with a global or builtin."""
         candidate, number = name, 1
         while self.globals.get(candidate, getattr(builtins, candidate, value)) is not value:
             number += 1
@@ -54,19 +53,16 @@ class SourceBuilder:
         return candidate
 
     def text(self) -> str:
-        """The whole text."""
         return "\n".join(self.lines) + "\n"
 
     def function(self) -> Callable[..., Any]:
-        """Run the text and return its function. Its attribute `source` has the text.
-
-        Tracebacks show the function's name in place of a file, and the lines of the text.
-        """
+        """Execute the source and return the function, with the code attached as `.source`."""
         source = self.text()
         filename = f"<{self.name}>"
         linecache.cache[filename] = (len(source), None, source.splitlines(keepends=True), filename)
         flags = __future__.annotations.compiler_flag
-        exec(compile(source, filename, "exec", flags), self.globals)  # shapes.py has checked every name in it
+        # Every identifier taken from the schema was validated by shapes.py.
+        exec(compile(source, filename, "exec", flags), self.globals)
         built = self.globals[self.name]
         built.source = source
         return cast(Callable[..., Any], built)

@@ -1,13 +1,12 @@
-"""Reads and writes Avro's numbers.
+"""Read and write Avro's zigzag varints.
 
-A number is written in zigzag form, with seven bits in each byte, the lowest first. The high bit is set on all bytes but
-the last.
+Each byte holds seven bits, least significant first, with the high bit set if more follow: -1 is `01`, 1 is `02` and 64
+is `80 01`.
 
-At the end of the buffer the readers raise IndexError. The compiled decoders turn it into DecodeError in one place. A
-number with more bytes than needed is read, as in every Avro library. A number over 64 bits is refused.
+Readers return `(value, next_offset)` and accept non-minimal encodings, like other Avro libraries. They raise
+DecodeError for an out-of-range value, and IndexError for truncated input, which the calling decoder converts.
 
-A table gives two bytes at a time, because a time in ms has six bytes and an interpreted loop takes twice as long. The
-tables need about 2 MB.
+Writers look up two bytes at a time in about 2 MB of tables. For a six-byte timestamp, this is twice as fast as a loop.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -20,26 +19,27 @@ if TYPE_CHECKING:
 _INT_MIN: Final = -(1 << 31)
 _INT_MAX: Final = (1 << 31) - 1
 _ALL_BUT_SIGN: Final = (1 << 63) - 1
-_PAIR_BITS: Final = 14  # the bits in two bytes of a number
+# Payload bits in a pair of varint bytes.
+_PAIR_BITS: Final = 14
 _PAIR: Final = 1 << _PAIR_BITS
 _PAIR_MASK: Final = _PAIR - 1
 
 ONE_BYTE: Final[tuple[int | None, ...]] = tuple((n >> 1) ^ -(n & 1) if n < 128 else None for n in range(256))
-"""The number in a single byte. None if more bytes follow."""
+"""The value of a single-byte varint, indexed by that byte. None if the continuation bit is set."""
 
-# Writing: 14 bits as two bytes that are followed by more, and as the last one or two bytes.
+# Encodings of each 14-bit group: when more bytes follow, and when it ends the varint.
 _MORE: Final[tuple[bytes, ...]] = tuple(bytes((n & 127 | 128, n >> 7 | 128)) for n in range(_PAIR))
 _LAST: Final[tuple[bytes, ...]] = tuple(bytes((n,) if n < 128 else (n & 127 | 128, n >> 7)) for n in range(_PAIR))
-_MORE_OF_POSITIVE: Final = _MORE[::2]  # the zigzag form of a positive number ends in a zero bit
+# Indexed by the low 13 bits of a non-negative value, whose zigzag form is twice the value.
+_MORE_OF_POSITIVE: Final = _MORE[::2]
 _POSITIVE_MASK: Final = _PAIR // 2 - 1
 
 SMALL_LIMIT: Final = _PAIR // 2
 SMALL: Final[tuple[bytes, ...]] = _LAST[::2]
-"""The bytes of the numbers from 0 to before SMALL_LIMIT."""
+"""The encodings of `range(SMALL_LIMIT)`."""
 
 
 def read_long(buffer: bytes, i: int) -> tuple[int, int]:
-    """The 64-bit number at `i` and the offset behind it. Raises IndexError at the end, DecodeError beyond 64 bits."""
     byte: i64 = buffer[i]
     n: i64 = byte & 127
     shift: i64 = 7
@@ -50,12 +50,11 @@ def read_long(buffer: bytes, i: int) -> tuple[int, int]:
         if shift == 63 and byte > 1:  # the tenth byte may hold only one bit
             raise DecodeError(f"the number that ends at byte {i} has more than 64 bits")
         shift += 7
-    # Compiled code treats the 64th bit as a sign and would repeat it in the shift.
+    # Under mypyc the shift is signed, so mask off the extended sign bit.
     return (n >> 1 & _ALL_BUT_SIGN) ^ -(n & 1), i + 1
 
 
 def read_int(buffer: bytes, i: int) -> tuple[int, int]:
-    """The 32-bit number at `i` and the offset behind it. Raises IndexError at the end, DecodeError out of range."""
     n, after = read_long(buffer, i)
     if not _INT_MIN <= n <= _INT_MAX:
         raise DecodeError(f"the number at byte {i} does not fit in 32 bits")
@@ -63,8 +62,7 @@ def read_int(buffer: bytes, i: int) -> tuple[int, int]:
 
 
 def read_length(buffer: bytes, i: int) -> tuple[int, int]:
-    """The length at `i` and the offset after it. Raises IndexError at the end, DecodeError if it is longer than the
-    buffer."""
+    """Read a length prefix and check that the buffer has that many bytes left."""
     n, after = read_long(buffer, i)
     if not 0 <= n <= len(buffer) - after:
         raise DecodeError(f"the length at byte {i} is negative or goes beyond the end")
@@ -72,7 +70,7 @@ def read_length(buffer: bytes, i: int) -> tuple[int, int]:
 
 
 def read_branch(buffer: bytes, i: int) -> tuple[int, int]:
-    """The branch of a ["null", X] union: 0 or 1, and the offset behind it. Raises as `read_length` does."""
+    """Read the branch index of a ["null", X] union."""
     n, after = read_long(buffer, i)
     if n not in (0, 1):
         raise DecodeError(f"the union at byte {i} has no such branch")
@@ -80,8 +78,8 @@ def read_branch(buffer: bytes, i: int) -> tuple[int, int]:
 
 
 def write_long(value: int) -> bytes:
-    """The bytes of a 64-bit number. Raises EncodeError when it has more bits."""
-    if 0 <= value < 1 << 41:  # a time in milliseconds until 2039, an offset, a length
+    # Fast path for up to six bytes: lengths, offsets, and millisecond timestamps until 2039.
+    if 0 <= value < 1 << 41:
         if value < SMALL_LIMIT:
             return SMALL[value]
         if value < 1 << 27:
@@ -99,7 +97,6 @@ def write_long(value: int) -> bytes:
 
 
 def write_int(value: int) -> bytes:
-    """The bytes of a 32-bit number. Raises EncodeError when it has more bits."""
     if not _INT_MIN <= value <= _INT_MAX:
         raise EncodeError("a number does not fit in 32 bits")
     return write_long(value)

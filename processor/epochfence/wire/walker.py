@@ -1,7 +1,7 @@
-"""Checks one value against any Avro schema and finds its end, before a less strict library reads it.
+"""Validate an untrusted Avro value against any schema before fastavro decodes it.
 
-A general reader trusts its input: it accepts 7 as a boolean, allocates memory by a claimed length, and runs for hours
-over an array that claims a billion empty items. After this check the value is well formed and limited.
+General-purpose readers trust their input: they accept 7 as a boolean, allocate whatever length is declared, and spend
+hours on an array that declares a billion empty items. A value that passes here is well-formed and bounded.
 """
 
 from collections.abc import Mapping
@@ -11,16 +11,17 @@ from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_int, read_length, read_long
 
 MAX_DEPTH = 64
-"""The deepest nesting of a value. A schema that contains itself has no other limit."""
-_FREE_STEPS = 10_000  # values without bytes (null, an empty record) that are always allowed,
-_STEPS_PER_BYTE = 16  # and how many more for each byte of the value
+"""Nesting limit, needed because schemas can be recursive."""
+# A work budget, since nulls and empty records take time but consume no bytes.
+_FREE_STEPS = 10_000
+_STEPS_PER_BYTE = 16
 _FIXED_SIZES = {"null": 0, "float": 4, "double": 8}
 
 
 def walk(schema: Any, named: Mapping[str, Any], buffer: bytes, offset: int) -> int:
-    """The offset after the value at `offset`. `schema` and `named` come from fastavro.parse_schema.
+    """Return the offset after the value, or raise DecodeError. Running time is bounded by the buffer's length.
 
-    For any bytes it raises only DecodeError. Its time is limited by the length of the buffer.
+    `schema` and `named_types` come from `fastavro.parse_schema`.
     """
     walker = _Walker(named, buffer)
     try:
@@ -30,6 +31,8 @@ def walk(schema: Any, named: Mapping[str, Any], buffer: bytes, offset: int) -> i
 
 
 class _Walker:
+    """Each `skip_*` method validates one value and returns the offset after it."""
+
     def __init__(self, named: Mapping[str, Any], buffer: bytes) -> None:
         self.named = named
         self.buffer = buffer
@@ -106,7 +109,7 @@ class _Walker:
         return index, after
 
     def blocks(self, item: Any, i: int, depth: int, *, keyed: bool) -> int:
-        """Walk the blocks of an array or a map. A negative count comes with a size in bytes, which must be right."""
+        """Skip an array or map. A negative item count is followed by the block's size in bytes."""
         while True:
             count, i = read_long(self.buffer, i)
             if count == 0:
@@ -116,7 +119,8 @@ class _Walker:
                 count = -count
                 size, i = read_length(self.buffer, i)
                 claimed_end = i + size
-            for _ in range(count):  # steps_left stops a false count
+            # steps_left bounds this loop if the count is bogus.
+            for _ in range(count):
                 if keyed:
                     i = self.string(i)
                 i = self.value(item, i, depth + 1)

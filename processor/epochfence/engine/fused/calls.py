@@ -1,12 +1,15 @@
-"""The rows of the fold's table that the fused path knows. As in protocol/fold.py, the given record does not change.
+"""Fast-path versions of the most common call transitions.
 
-| row | event | record |
+Row numbers refer to the reference state machine in protocol/fold.py (the *fold*). Any other case raises `UnusualError`
+and falls back to it. An *orphan* is an effect reported after its epoch was fenced.
+
+| row | event | call state |
 |---|---|---|
-| 1 | ToolCall | none |
-| 11 | the first late success | compensating, or compensated |
-| 17 | Timeout that is not an operator's | INFLIGHT, with the policy COMPENSATE |
-| 23 | Result SUCCESS, or a FAILURE that is certain | INFLIGHT |
-| 24, 25, 26 | Compensation OK in the live epoch | any, unless it is a double compensation |
+| 1 | ToolCall | does not exist |
+| 11 | the first late success | compensating or compensated |
+| 17 | Timeout, except from an operator | INFLIGHT, with policy COMPENSATE |
+| 23 | Result SUCCESS, or a definite FAILURE | INFLIGHT |
+| 24, 25, 26 | Compensation OK in the live epoch | any, unless the undo ran twice |
 """
 
 from typing import Final
@@ -30,14 +33,13 @@ from epochfence.protocol.vocabulary import (
     Verdict,
 )
 
+# These mark events that may resolve a call in doubt. They fall back, because only the fold's path counts resolutions.
 _FINISHED: Final = f"{Why.FINISHED}/".encode()
 _KEPT: Final = KEPT_EXECUTION_ID.encode()
-"""An answer with this start of its event_id, or with this execution_id, may end a doubt. The task counts those by the
-fold's decision."""
 
 
 class Case:
-    """The parts of a decision that are not the state of its call. `number` is the index in CASES."""
+    """The decision fields that do not come from the call's state. `index` is the position in TEMPLATES."""
 
     def __init__(self, number: int, verdict: Verdict, reason: Reason, has_dispatch: bool, is_orphan: bool) -> None:
         self.number = number
@@ -58,7 +60,7 @@ CASES: Final = [OPENED, FENCED, COMMITTED, SETTLED, DUPLICATE, LATE_AND_REPORTED
 
 
 def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp_ms: int) -> CallRecord:
-    """Row 1: the record of a new call after its first dispatch. Raises UnusualError for a ToolCall out of range."""
+    """Row 1: build the record of a newly dispatched call. Raises UnusualError for an invalid ToolCall."""
     if not (1 <= event.timeout_ms <= MAX_TIMEOUT_MS and MIN_MAX_EPOCHS <= event.max_epochs <= MAX_MAX_EPOCHS):
         raise UnusualError
     if not event.tool or not event.runner or (event.policy is Policy.REPLAY and not event.idempotency_key):
@@ -103,9 +105,9 @@ def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp
 
 
 def change_call(after: CallRecord, event: EventFields, timestamp_ms: int) -> Case:
-    """Apply a Timeout, Result or Compensation to `after`, a copy of the call's record that has its new seq.
+    """Apply a Timeout, Result or Compensation in place.
 
-    Raises UnusualError for a row that is not listed above. The copy is of no use then.
+    `after` must be a copy of the call's record with its seq already advanced. Discard it if UnusualError is raised.
     """
     incarnation = after.incarnation
     if incarnation is None or (event.incarnation != incarnation and event.incarnation != ANY_INCARNATION):
@@ -122,7 +124,7 @@ def change_call(after: CallRecord, event: EventFields, timestamp_ms: int) -> Cas
 
 
 def _fence(after: CallRecord, timestamp_ms: int) -> Case:
-    """Row 17: a Timeout fences a call in flight, and releases its compensation."""
+    """Row 17: a Timeout ends the in-flight epoch and dispatches the compensation."""
     if after.status is not Status.INFLIGHT or after.policy is not Policy.COMPENSATE:
         raise UnusualError
     _raise_compensation(after, timestamp_ms)
@@ -130,7 +132,7 @@ def _fence(after: CallRecord, timestamp_ms: int) -> Case:
 
 
 def _raise_compensation(after: CallRecord, timestamp_ms: int) -> None:
-    """Raise the epoch, with a new key: the call has none yet, or an orphan has just come."""
+    """Advance the epoch and allocate a new compensation key, for the first undo or for a new orphan."""
     if after.live_epoch >= after.max_epochs:
         raise UnusualError
     after.live_epoch += 1
@@ -146,11 +148,12 @@ def _raise_compensation(after: CallRecord, timestamp_ms: int) -> None:
 
 
 def _commit_result(after: CallRecord, event: EventFields) -> Case:
-    """Row 23: the Result of a call in flight commits its epoch."""
+    """Row 23: commit the result of an in-flight call."""
     if after.status is not Status.INFLIGHT:
         raise UnusualError
     if begins_with(event.event_id, _FINISHED):
         raise UnusualError
+    # A failure is not definite if an earlier epoch or a rejected result may have had an effect.
     if event.outcome is Outcome.FAILURE and (event.epoch != 1 or after.suspected):
         raise UnusualError
     _commit(after, CommittedBy.RESULT, event.outcome)
@@ -169,7 +172,7 @@ def _commit(after: CallRecord, by: CommittedBy, outcome: Outcome) -> None:
 
 
 def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: int) -> Case:
-    """Row 11, for the first orphan of a call that has no success of its own."""
+    """Row 11: record the first orphan of an aborted call, and either undo or report it."""
     is_compensated = after.committed_outcome is Outcome.OK
     if after.status is not Status.COMPENSATING and not is_compensated:
         raise UnusualError
@@ -183,7 +186,8 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
         _raise_compensation(after, timestamp_ms)
         return LATE_AND_COMPENSATED
     if is_compensated:
-        if after.arguments is None:  # rules 1 may have dropped them
+        # Rules version 1 may have dropped the arguments.
+        if after.arguments is None:
             raise UnusualError
         after.orphan_epoch = after.live_epoch
         after.closed_at_ms = None
@@ -191,7 +195,7 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
 
 
 def _accept_compensation(after: CallRecord, event: EventFields) -> Case:
-    """Rows 24 to 26."""
+    """Rows 24 to 26: a successful undo is a duplicate, commits the call, or settles an already committed one."""
     if after.kind is not Kind.COMPENSATION or after.key_first_epoch is None:
         raise UnusualError
     if event.execution_id == _KEPT:
@@ -204,6 +208,7 @@ def _accept_compensation(after: CallRecord, event: EventFields) -> Case:
     if after.live_epoch_is_done:
         return DUPLICATE
     orphan_epoch = after.orphan_epoch
+    # The undo only covers an orphan if it was dispatched after the orphan arrived.
     if orphan_epoch is None or after.live_epoch > orphan_epoch:
         after.unsettled = False
     if after.status is Status.COMMITTED:

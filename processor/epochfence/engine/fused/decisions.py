@@ -1,4 +1,9 @@
-"""Writes the bytes of a decision that the chain covers. The fields are in the order of schemas/decision.avsc."""
+"""Encode fast-path decisions straight to Avro, without building Decision objects.
+
+Field order must match schemas/decision.avsc. The output is the form that is hashed into the log's chain: no schema
+header, `decided_at_ms` zero and `checkpoint` null. Avro encodes null, 0 and false as one zero byte, so `bytes(n)`
+stands for n empty fields.
+"""
 
 from enum import StrEnum
 from typing import Final
@@ -25,7 +30,7 @@ from epochfence.wire.varint import write_int, write_long
 
 _NULL: Final = 0
 _PRESENT: Final = 2
-"""The two branches of a union with null."""
+"""The encoded branch indexes of a ["null", X] union."""
 
 
 def _encoded(symbol: StrEnum) -> bytes:
@@ -46,28 +51,27 @@ _CALL: Final = _encoded(Action.CALL)
 _COMPENSATE: Final = _encoded(Action.COMPENSATE)
 
 _NO_CLAIMS: Final = bytes(4)
-"""The bytes of the fields from `epoch` to `execution_id`, if the event claims none of them."""
+"""The fields `epoch` to `execution_id`."""
 _NO_COMMIT: Final = bytes(4)
-"""The bytes of the fields from `committed_epoch` to `commit_seq`, if no epoch has committed."""
+"""The fields `committed_epoch` to `commit_seq`."""
 _ABOUT_LEDGER: Final = b"\0" + _encoded(Verdict.UNRECOGNIZED) + _encoded(Reason.NONE) + _EVENTS[EventType.UNRECOGNIZED]
-"""The bytes of the fields from `call_seq` to `event` in a decision about a ledger."""
+"""The fields `call_seq` to `event`, which are constant in ledger decisions."""
 _NO_CALL: Final = bytes(9)
-"""The bytes of the fields from `incarnation` to `orphaned_effect`, if the decision has no call."""
+"""The fields `incarnation` to `orphaned_effect`."""
 _NO_TIME_AND_CHECKPOINT: Final = bytes(2)
 
 
 class DecisionWriter:
-    """Writes the decisions of partition `number`. `input_topics` has the order of INPUT_TOPICS."""
+    """Encodes one partition's decisions in a reused buffer. `input_topics` must be in INPUT_TOPICS order."""
 
     def __init__(self, number: int, input_topics: tuple[str, ...], rules_version: int) -> None:
         self._out = BytesWriter()
         self._rules_version = write_int(rules_version)
         names = [topic.encode() for topic in input_topics]
         self._places = [write_long(len(name)) + name + write_int(number) for name in names]
-        """`input.topic` and `input.partition` of each input."""
 
     def about_call(self, at: InputRecord, key: bytes, event: EventFields, case: Case, after: CallRecord) -> bytes:
-        """The decision about an event of a call. `after` is the new record."""
+        """Encode a decision about a call. `record` is the call's state after the event."""
         out = self._begin(after.seq, key)
         put_long(out, after.call_seq)
         out.write(_VERDICTS_AND_REASONS[case.number])
@@ -86,7 +90,7 @@ class DecisionWriter:
         return self._end(tool)
 
     def about_ledger(self, at: InputRecord, key: bytes, event: EventFields, seq: int, answer: bytes) -> bytes:
-        """The decision about a request to a ledger."""
+        """Encode the response to a request on a ledger (a named append-only list)."""
         out = self._begin(seq, key)
         out.write(_ABOUT_LEDGER)
         out.write(_NO_CLAIMS)
@@ -152,7 +156,7 @@ def _put_state(out: BytesWriter, after: CallRecord) -> None:
 
 
 def _put_dispatch(out: BytesWriter, after: CallRecord, tool: bytes) -> None:
-    """The dispatch of the live epoch."""
+    """Write the command that tells a client to run the tool or its undo in the live epoch."""
     is_call = after.kind is Kind.CALL
     out.write(_CALL if is_call else _COMPENSATE)
     put_bytes(out, tool)

@@ -1,4 +1,4 @@
-"""The digests of protocol/records.py and protocol/ledgers.py, from texts that are already UTF-8."""
+"""Fast-path digests that take UTF-8 bytes. They must match those in protocol/records.py and protocol/ledgers.py."""
 
 from hashlib import sha256
 from typing import Any, Final
@@ -8,17 +8,16 @@ from librt.strings import BytesWriter, write_i64_be
 from epochfence.protocol.records import body_digest
 
 _SHA256: Final[Any] = sha256
-"""Compiled code looks up an imported name at each call, but not a constant."""
+"""mypyc looks up an imported name on every call, but not a Final constant."""
 
 
 def digest_of(data: bytes) -> bytes:
-    """The 32 bytes of the SHA-256 of `data`."""
     found: bytes = _SHA256(data).digest()
     return found
 
 
 def digest_of_call(tool: bytes, arguments: bytes | None, idempotency_key: bytes) -> bytes:
-    """The `call_digest` of a record."""
+    """Compute `CallRecord.call_digest`."""
     joined = BytesWriter()
     write_i64_be(joined, len(tool))
     joined.write(tool)
@@ -29,5 +28,5 @@ def digest_of_call(tool: bytes, arguments: bytes | None, idempotency_key: bytes)
 
 
 def digest_of_entry(event_id: bytes, body: bytes) -> bytes:
-    """The digest by which a ledger recognizes the request with its newest entry."""
+    """Compute the digest with which a ledger detects a retry of its latest append."""
     return digest_of(digest_of(event_id) + body_digest(body))

@@ -1,4 +1,8 @@
-"""Reads the four events into one object that is used again for each. The fields are in the order of schemas/."""
+"""Parse input events for the fast path into one reused object.
+
+Read order must match the Avro schemas in schemas/. Anything invalid or uncommon raises `UnusualError`, which makes the
+caller fall back to the general decoder.
+"""
 
 from typing import Final
 
@@ -12,7 +16,7 @@ from epochfence.wire.data_files import schema_in
 from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS
 
 ANY_INCARNATION: Final = -1
-"""The incarnation of a Timeout that names none."""
+"""Sentinel for a Timeout with a null incarnation, which matches any use of its call_id."""
 
 _TOOL_CALLS: Final = INPUT_TOPICS.index("tool-calls")
 _TIMEOUTS: Final = INPUT_TOPICS.index("timeouts")
@@ -23,7 +27,7 @@ _WITHOUT_LABELS_HEADER: Final[bytes] = frame(_WITHOUT_LABELS)
 _FORMS: Final[list[str]] = [EVENT_SCHEMAS[topic] for topic in INPUT_TOPICS]
 _HEADERS: Final[list[bytes]] = [frame(form) for form in _FORMS]
 
-# The symbols that this path knows. Each list is the beginning of the enum in the schema.
+# The enum symbols that the fast path handles. Each list must be a prefix of the schema's enum.
 _POLICIES: Final = [Policy.COMPENSATE, Policy.REPLAY]
 _ORPHANS: Final = [Orphans.REPORT, Orphans.COMPENSATE]
 _CAUSES: Final = [Cause.DEADLINE, Cause.CANCELLED, Cause.WATCHDOG]
@@ -32,9 +36,9 @@ _COMPENSATION_OUTCOMES: Final = [Outcome.OK]
 
 
 class EventFields:
-    """The record that was read last. A field that its event does not have keeps an older value. Texts are UTF-8.
+    """The fields of the last event read. Fields of other event types keep stale values. Strings stay UTF-8 bytes.
 
-    It knows a registry's id once the input's decoder has looked it up. So only the fold ever waits for a registry.
+    Registry ids are resolved only from the caches of `decoders`, so the fast path never blocks on a schema registry.
     """
 
     def __init__(self, decoders: tuple[EventDecoder, ...]) -> None:
@@ -45,7 +49,7 @@ class EventFields:
         self.body: bytes | None = None
         """The arguments or the payload."""
         self.occurred_at_ms = 0
-        # Of a ToolCall.
+        # ToolCall fields.
         self.tool = b""
         self.idempotency_key = b""
         self.timeout_ms = 0
@@ -53,7 +57,7 @@ class EventFields:
         self.orphans = Orphans.REPORT
         self.max_epochs = 0
         self.runner = b""
-        # Of the other three.
+        # Timeout, Result and Compensation fields.
         self.epoch = 0
         self.incarnation = 0
         self.cause = Cause.DEADLINE
@@ -61,9 +65,9 @@ class EventFields:
         self.outcome = Outcome.SUCCESS
 
     def read(self, input: int, key: bytes, value: bytes) -> None:
-        """Read a value of the input with this index in INPUT_TOPICS. Its call_id must equal the key.
+        """Parse a record from `INPUT_TOPICS[topic_index]`, whose call_id must equal `key`.
 
-        Raises the errors of Reader.
+        Raises UnusualError, IndexError or UnicodeDecodeError.
         """
         reader = self._reader
         form = self._skip_header(input, value)
@@ -85,7 +89,8 @@ class EventFields:
         reader.end()
 
     def _skip_header(self, input: int, value: bytes) -> str:
-        """Begin to read after the header. Returns the form of the schema that it names, or "" if that is not known."""
+        """Position the reader after the header. Return the writer's schema name, or "" if it is unknown."""
+        # Confluent's magic byte.
         if value[0] == 0:
             self._reader.begin(value, CONFLUENT_FRAME_BYTES)
             return self._registered_forms[input].get(registry_id(value), "")
@@ -108,7 +113,7 @@ class EventFields:
         self._read_origin()
 
     def _skip_labels(self) -> None:
-        """Check the labels against their limits. They must be in one block."""
+        """Skip the labels map, checking its size limits. Only a single Avro block is supported."""
         reader = self._reader
         count = reader.number()
         if count < 0 or count > MAX_LABELS:

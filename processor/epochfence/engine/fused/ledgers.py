@@ -1,4 +1,11 @@
-"""The requests to ledgers that the fused path knows: all that are not refused. protocol/ledgers.py has the rules."""
+"""Fast-path handling of valid ledger requests. It must match the reference rules in protocol/ledgers.py.
+
+A ledger is a named append-only list in the log. It reuses the types of calls:
+- A request is a ToolCall. `tool` is the operation, `idempotency_key` the expected entry count of a conditional append,
+  and `timeout_ms` the requested retention.
+- The state is a CallRecord. `live_epoch` is the entry count, `commit_seq` and `content_digest` identify the latest
+  entry, and `settled_epoch` is set once the ledger is closed.
+"""
 
 from typing import Final
 
@@ -22,7 +29,7 @@ _COUNT_DIGITS: Final = 18
 
 
 def _record_without_entries() -> CallRecord:
-    """A record from the fold, for the fields that are the same in all ledgers."""
+    """Build a template record by having the reference rules close a new ledger, then resetting it to open."""
     closing = request("", "name", CLOSE, None, None, 0, "", 0)
     record = fold_ledger(None, closing, Input("", 0, 0, 0, ""), 0, Parameters(), RULES_VERSION).record
     assert record is not None
@@ -35,8 +42,7 @@ _WITHOUT_ENTRIES: Final = _record_without_entries()
 
 
 class LedgerRequest:
-    """The request that was decided last. In a ledger's record, `live_epoch` counts the entries, `commit_seq` is the seq
-    of the newest one, `content_digest` is its digest, and a `settled_epoch` means that the ledger is closed."""
+    """Decides one request at a time, and leaves the result in its attributes to avoid allocation."""
 
     def __init__(self) -> None:
         self.record: CallRecord | None = None
@@ -47,13 +53,12 @@ class LedgerRequest:
         self._text = BytesWriter()
 
     def state_limits(self, parameters: Parameters) -> None:
-        """Each answer ends its first line with these parameters."""
         self._limits = f" {parameters.retention_ms} {parameters.max_body_bytes}\n".encode()
 
     def decide(
         self, key: str, before: CallRecord | None, event: EventFields, seq: int, offset: int, timestamp_ms: int
     ) -> None:
-        """Set `record` and `answer`. `key` is the ledger's key in the table. Raises UnusualError if it is malformed."""
+        """Set `record` and `response`. Raises UnusualError to leave a malformed request to the reference rules."""
         if not 0 <= event.timeout_ms <= MAX_KEEP_MS:
             raise UnusualError
         after = copy_record(_WITHOUT_ENTRIES if before is None else before)
@@ -75,6 +80,7 @@ class LedgerRequest:
         self.answer = self._text.getvalue()
 
     def _write_line(self, said: LedgerVerdict, after: CallRecord, exists: bool, previous_seq: int) -> None:
+        """Write `<verdict> <incarnation> <count> <open|closed> <previous_seq> <retention_ms> <max_body_bytes>`."""
         text = self._text
         text.truncate(0)
         text.write(_WORDS[said])
@@ -121,7 +127,7 @@ def _append(after: CallRecord, event: EventFields, body: bytes) -> LedgerVerdict
 
 
 def _write_decimal(text: BytesWriter, number: i64) -> None:
-    """Append a space and the digits of a number that is not negative."""
+    """Append a space and a non-negative integer in ASCII."""
     text.append(32)
     _write_digits(text, number)
 

@@ -1,4 +1,9 @@
-"""Takes one record through the fused path: admission, the row, the invariants, the decision, and then the change."""
+"""Entry point of the fused path, the processor's fast path from input bytes to decision bytes.
+
+Each record is parsed and validated, applied to a copy of its call's state, checked against the invariants, and encoded.
+Only then is the partition updated. Any earlier step can therefore raise `UnusualError` to leave the record to the
+*fold*, the reference state machine in protocol/fold.py.
+"""
 
 from typing import Final
 
@@ -20,16 +25,16 @@ from epochfence.wire.codec import MAX_RECORD_BYTES, EventDecoder
 from epochfence.wire.routing import murmur2_partition
 
 KNOWN_RULES: Final = (3,)
-"""The versions of the rules under which this path gives the decisions of the fold."""
+"""The rules versions for which this path is equivalent to the fold."""
 
 Answered = tuple[Verdict, Reason, bool]
-"""(verdict, reason, whether the decision names an orphaned effect)."""
+"""(verdict, reason, orphaned_effect)"""
 
 _LEDGER_PREFIX: Final = PREFIX.encode()
 
 
 class FusedPath:
-    """The fused path of partition `number`, whose rules must be among KNOWN_RULES."""
+    """The fast path of one partition, whose rules version must be in SUPPORTED_RULES_VERSIONS."""
 
     def __init__(
         self,
@@ -51,14 +56,14 @@ class FusedPath:
         self._max_body_bytes = 0
 
     def begin_batch(self) -> None:
-        """Take over the partition's parameters, which change only between transactions."""
+        """Cache the partition's parameters, which change only between transactions."""
         parameters = self._partition.parameters
         self._retention_ms = parameters.retention_ms
         self._max_body_bytes = parameters.max_body_bytes
         self._request.state_limits(parameters)
 
     def move_counts_to(self, decided: dict[Answered, int]) -> None:
-        """Add the numbers of the decisions about calls since the last time."""
+        """Add the counts of call decisions to `totals` and reset them."""
         for case in CASES:
             if self._counts[case.number]:
                 answered = case.verdict, case.reason, case.is_orphan
@@ -66,15 +71,16 @@ class FusedPath:
                 self._counts[case.number] = 0
 
     def decide(self, at: InputRecord, key: bytes, value: bytes) -> bytes | None:
-        """Decide a record and change the partition. Returns the bytes of the decision that the chain covers.
+        """Apply a record to the partition and return the encoded decision, in the form used for the hash chain.
 
-        Returns None if the fold must decide the record. Nothing has changed then.
+        Return None, with no state changed, if the caller must fall back to the fold.
         """
         try:
             self._admit(at, key, value)
             call_id = key.decode()
             if self._event.kind is not EventType.TOOL_CALL:
                 return self._change(at, key, call_id)
+            # Requests to ledgers (append-only lists) are encoded as ToolCalls with max_epochs 0.
             if self._event.max_epochs == 0:
                 return self._answer_request(at, key, call_id)
             return self._open(at, key, call_id)
@@ -82,7 +88,7 @@ class FusedPath:
             return None
 
     def _admit(self, at: InputRecord, key: bytes, value: bytes) -> None:
-        """Read the event, and check all that calls and ledgers have in common."""
+        """Parse the record into `self._event` and run the admission checks common to calls and ledgers."""
         if not 0 < len(key) <= MAX_CALL_ID_BYTES or key[0] == 0 or len(key) + len(value) > MAX_RECORD_BYTES:
             raise UnusualError
         if murmur2_partition(key, self._partition_count) != self._number:
@@ -119,7 +125,8 @@ class FusedPath:
         decision = self._writer.about_call(at, key, self._event, case, after)
         self._partition.replace_call(before, after)
         if self._index is not None:
-            self._index.note(after, after.seq)  # in each of these rows, `mark_of` gives the seq
+            # For every fast-path transition, `to_snapshot_mark` would return the plain seq.
+            self._index.note(after, after.seq)
         self._counts[case.number] += 1
         self._advance(at)
         return decision

@@ -1,4 +1,4 @@
-"""Reads Avro's values from bytes, in the forms that ordinary writers use."""
+"""A minimal Avro reader for the processor's fast path, written for mypyc. It handles only common encodings."""
 
 from typing import Final
 
@@ -6,35 +6,30 @@ from librt.strings import read_i64_le
 from mypy_extensions import i64
 
 _HIGH_BITS: Final = -0x7F7F_7F7F_7F7F_7F80
-"""The highest bit of each of eight bytes, as a signed number."""
+"""0x8080808080808080 as a signed integer."""
 
 
 class UnusualError(Exception):
-    """The fused path does not know these bytes or this case. The record may well be valid: the fold decides it."""
+    """The fast path cannot handle this record. It may still be valid, so the caller falls back to the general path."""
 
 
 class Reader:
-    """A position in some bytes. Each method moves it past a value.
-
-    The methods raise UnusualError, IndexError at the end of the bytes, or UnicodeDecodeError.
-    """
+    """A reusable cursor. Methods raise UnusualError, UnicodeDecodeError, or IndexError on truncated input."""
 
     def __init__(self) -> None:
         self._data = b""
         self._at: i64 = 0
 
     def begin(self, data: bytes, at: i64) -> None:
-        """Read these bytes from now on."""
         self._data = data
         self._at = at
 
     def end(self) -> None:
-        """Check that no byte is left over."""
         if self._at != len(self._data):
             raise UnusualError
 
     def number(self) -> i64:
-        """A long of at most nine bytes."""
+        """Read a zigzag varint of at most nine bytes, so that it cannot overflow an i64."""
         data = self._data
         at = self._at
         byte: i64 = data[at]
@@ -51,7 +46,7 @@ class Reader:
         return (zigzag >> 1) ^ -(zigzag & 1)
 
     def index(self, count: i64) -> i64:
-        """The number of an enum's symbol, from 0 to before `count`."""
+        """Read a single-byte enum or union index in `range(count)`."""
         byte: i64 = self._data[self._at]
         if byte & 1 or byte >= 2 * count:
             raise UnusualError
@@ -59,11 +54,10 @@ class Reader:
         return byte >> 1
 
     def is_present(self) -> bool:
-        """Whether a union with null has a value, which then follows."""
+        """Read the tag of a ["null", X] union and return whether a value follows."""
         return self.index(2) == 1
 
     def boolean(self) -> bool:
-        """Read a boolean. Raises UnusualError if the byte is neither 0 nor 1."""
         byte: i64 = self._data[self._at]
         if byte > 1:
             raise UnusualError
@@ -71,7 +65,7 @@ class Reader:
         return byte == 1
 
     def skip_bytes(self) -> i64:
-        """Pass over bytes. Returns their length."""
+        """Skip a length-prefixed value and return its length."""
         length = self.number()
         if length < 0 or length > len(self._data) - self._at:
             raise UnusualError
@@ -79,22 +73,20 @@ class Reader:
         return length
 
     def skip_text(self) -> i64:
-        """Pass over a string, and check that it is UTF-8. Returns its length in bytes."""
+        """Validate and skip a UTF-8 string, and return its length in bytes."""
         length = self.skip_bytes()
         if not _is_ascii(self._data, self._at - length, self._at):
             self._last(length).decode()
         return length
 
     def blob(self) -> bytes:
-        """Read a length, and return that many bytes."""
         return self._last(self.skip_bytes())
 
     def text(self) -> bytes:
-        """A string, as its UTF-8."""
         return self._last(self.skip_text())
 
     def skip_equal(self, expected: bytes) -> None:
-        """Pass over a string or bytes that must equal `expected`."""
+        """Skip a length-prefixed value that must equal `expected`."""
         length = self.skip_bytes()
         if length != len(expected) or not _has_at(self._data, self._at - length, expected):
             raise UnusualError
@@ -104,7 +96,7 @@ class Reader:
 
 
 def begins_with(data: bytes, start: bytes) -> bool:
-    """Whether `data` begins with `start`. For a short `start` this is faster than `bytes.startswith`."""
+    """Like `bytes.startswith`, but faster for short prefixes when compiled."""
     return len(data) >= len(start) and _has_at(data, 0, start)
 
 

@@ -1,7 +1,8 @@
-"""Checks a row of `epoch-table` without making a record of it. The fields are in the order of call_record.avsc.
+"""Validate an encoded call record from the `epoch-table` topic without decoding it.
 
-A start reads millions of rows of closed calls, and keeps each as its bytes. It needs only the time of closing, and
-must know that the bytes will decode later.
+Startup loads millions of closed calls and keeps them as bytes. It only needs each call's closing time, and assurance
+that the bytes will decode later. Field order must match call_record.avsc. The helpers raise `UnusualError` when a row
+needs a full decode.
 """
 
 from typing import Final
@@ -25,9 +26,9 @@ _INT_LIMIT: Final = 1 << 31
 
 
 def closing_time_ms(reader: Reader, key: bytes, value: bytes) -> int | None:
-    """The `closed_at_ms` of a row, if it is a valid record of the key, is closed, and has no effect that may stand.
+    """Return `closed_at_ms` if the row is a valid, closed call for `key` with no unwanted effect outstanding.
 
-    None says nothing about the row, so the caller must decode it.
+    None is inconclusive: the caller must decode the row.
     """
     if not begins_with(value, _FRAME):
         return None
@@ -47,7 +48,7 @@ def closing_time_ms(reader: Reader, key: bytes, value: bytes) -> int | None:
 
 
 def _skip_state(reader: Reader) -> None:
-    """Pass over the fields from `incarnation` to `call_digest`."""
+    """Skip the fields `incarnation` to `call_digest`."""
     _skip_optional_long(reader)
     for _ in range(5):  # seq, call_seq, opened_at_ms, live_epoch, live_since_ms
         reader.number()
@@ -65,7 +66,7 @@ def _skip_state(reader: Reader) -> None:
 
 
 def _skip_call_and_orphans(reader: Reader) -> None:
-    """Pass over the fields from `tool` to `remembered_orphans`."""
+    """Skip the fields `tool` to `remembered_orphans`."""
     reader.skip_text()
     has_arguments = _skip_optional_bytes(reader)
     reader.skip_text()  # idempotency_key
@@ -79,12 +80,14 @@ def _skip_call_and_orphans(reader: Reader) -> None:
     is_unsettled = reader.boolean()
     has_orphan_epoch = _skip_optional_long(reader)
     has_orphans = _skip_remembered_orphans(reader)
+    # An orphan (a late effect) may still exist: its undo is pending, it was only reported, or it cannot be undone
+    # because the arguments were dropped.
     if is_unsettled or (reports_orphans and (has_orphan_epoch or (has_orphans and not has_arguments))):
         raise UnusualError
 
 
 def _skip_remembered_orphans(reader: Reader) -> bool:
-    """Returns whether there are any. They must be in one block."""
+    """Skip the array and return whether it has items. Only a single Avro block is supported."""
     count = reader.number()
     if count == 0:
         return False
@@ -97,7 +100,7 @@ def _skip_remembered_orphans(reader: Reader) -> bool:
 
 
 def _skip_counters(reader: Reader) -> None:
-    """Pass over the fields from `key_number` to `compensations_sent`."""
+    """Skip the fields `key_number` to `compensations_sent`."""
     _check_int(reader.number())
     _skip_optional_long(reader)  # key_first_epoch
     _skip_optional_bytes(reader)  # first_ok_execution
