@@ -31,7 +31,6 @@ from epochfence.wire.fingerprint import fingerprint_key
 from epochfence.wire.routing import lies_in
 from epochfence.wire.schemas import EVENT_SCHEMAS
 
-
 _SKIPPED_NAMED = 3
 _LOOKS_AHEAD = 100
 """Limits random reads ahead of the cursors, because each opens a Kafka consumer."""
