@@ -1,1 +1,1 @@
-"""The state files, calls and configs of earlier MCP proxies."""
+"""Support for the state files, calls and configs of older MCP proxy releases."""

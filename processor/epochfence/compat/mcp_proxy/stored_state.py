@@ -1,4 +1,4 @@
-"""What the MCP proxy of earlier releases has stored, in its state directory and in the log."""
+"""Reads the state that MCP proxies 0.2.0 to 0.4.0 stored, so that their calls survive an upgrade."""
 
 import json
 import re
@@ -14,15 +14,15 @@ _NAMES_A_TARGET = re.compile(r"(?!PIP_|UV_)\w+_(HOST|HOSTNAME|USER|USERNAME|PASS
 
 
 def is_digest_of_0_4_ambiguous(ignored_variables: Iterable[str]) -> bool:
-    """Whether the `environment` digest of 0.3.0 and 0.4.0 leaves out a variable that may select another backend.
+    """Whether the `environment` digest of 0.3.0 and 0.4.0 ignored a variable that may select a different backend.
 
-    Such a client cannot claim the calls of these releases: one with another `SSH_HOST` had the same digest.
+    If so, the client cannot claim those releases' calls: a client with a different `SSH_HOST` had the same digest.
     """
     return any(map(_NAMES_A_TARGET.fullmatch, ignored_variables))
 
 
 class UntoldCall(NamedTuple):
-    """A finishing call of 0.4.0 whose outcome no client has read. `result` is None unless it has succeeded."""
+    """A 0.4.0 call whose outcome never reached a client. `result` is None unless it succeeded."""
 
     call_id: str
     tool: str
@@ -33,14 +33,14 @@ class UntoldCall(NamedTuple):
 
     @classmethod
     def of_open_call(cls, opening: ToolCall, body: dict[str, Any], now_ms: int) -> "UntoldCall":
-        """A call that was still running when its daemon was killed. It has no file."""
+        """Build from the log's event, for a call that has no file because its daemon was killed while it ran."""
         tool = opening.tool.partition("/")[2]
         age_s = (now_ms - opening.occurred_at_ms) / 1000
         return cls(opening.call_id, tool, body.get("arguments", {}), body.get("environment", ""), age_s)
 
 
 def untold_calls_of_0_4(folder: Path) -> list[tuple[Path, UntoldCall]]:
-    """The files in `untold/` with their calls, oldest first. A file that cannot be read is left out."""
+    """Return each file in 0.4.0's `untold/` directory with its call, oldest first. Skip unreadable files."""
     calls = []
     for file in folder.glob("untold/*.json"):
         with suppress(OSError, ValueError, TypeError, KeyError):
@@ -52,7 +52,7 @@ def untold_calls_of_0_4(folder: Path) -> list[tuple[Path, UntoldCall]]:
 
 
 class ReleasedNotes:
-    """`calls.jsonl` of 0.2.0: a line for each call that it has started, has undone after its end, or has ended."""
+    """The `calls.jsonl` of 0.2.0. Each line records that a call started, was undone, or finished (`over`)."""
 
     def __init__(self, folder: Path) -> None:
         entries = list(_json_lines(folder / "calls.jsonl"))
@@ -63,17 +63,17 @@ class ReleasedNotes:
             for call_id, entry in started.items()
             if call_id not in over
         }
-        """call_id -> its tool, and its start in ms since 1970."""
+        """Call id -> (tool, start time in Unix milliseconds)."""
         self._to_undo = started.keys() - {entry.get("undone") for entry in entries}
 
     def needs_undo(self, call_id: str) -> bool:
-        """False if the server never got the call, or if it was undone after its end."""
+        """False if the call was never sent, or was already undone after its tool finished."""
         return call_id in self._to_undo
 
 
 def _json_lines(path: Path) -> Iterator[dict[str, Any]]:
-    """The JSON objects in the lines of a file. A missing file has none."""
     with suppress(FileNotFoundError):
         for line in path.read_bytes().splitlines():
-            with suppress(ValueError):  # the last line of a killed daemon
+            # A killed daemon may have left a partial last line.
+            with suppress(ValueError):
                 yield json.loads(line)

@@ -14,14 +14,14 @@ from epochfence.mcp_proxy.state_directory import DaemonFiles
 
 
 async def import_open_call(calls: Calls, deliveries: Deliveries, call: Permit, read_body: ReadBody) -> None:
-    """Record that the client of a call which was running when its daemon died has got no answer."""
+    """Mark a call that was running when its daemon died as undelivered."""
     opening = await calls.log.tool_call(call.call_id, call.incarnation)
     untold = UntoldCall.of_open_call(opening, read_body(opening.arguments), calls.log.now_ms())
     await deliveries.mark_pending(_delivery_of(untold, opening.tool))
 
 
 async def import_untold_calls(calls: Calls, deliveries: Deliveries, files: DaemonFiles, server: str) -> None:
-    """Move the undelivered outcomes that 0.4.0 has kept in files into the log. Those of another log stay."""
+    """Move 0.4.0's outcome files into the log, leaving those that belong to a different log."""
     for file, untold in untold_calls_of_0_4(files.shared):
         if files.folder == files.shared or await calls.log.state(untold.call_id) is not None:
             await deliveries.mark_pending(_delivery_of(untold, f"{server}/{untold.tool}"))

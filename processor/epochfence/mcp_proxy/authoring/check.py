@@ -1,4 +1,9 @@
-"""`epochfence mcp check`: compares a server's tools with the config, and drafts the missing tables."""
+"""`epochfence mcp check`: compares a server's tools with the config, and drafts the missing `[tools.NAME]` tables.
+
+`assess_tools` lists the tools without calling any. It validates existing tables, and guesses undos and resources (lock
+keys) from names and schemas. `apply_draft` writes the results. A guessed undo is written only as a comment until `mcp
+probe` has proven it.
+"""
 
 import asyncio
 import os
@@ -28,7 +33,7 @@ from epochfence.text.input import read_file
 from epochfence.text.toml_text import key_lines
 
 _ANSWER_S = 60.0
-"""Time for the server's first answer. `npx` may have to install the server first."""
+"""`npx` may have to install the server first."""
 
 
 @asynccontextmanager
@@ -38,10 +43,10 @@ async def greeted(
     fence: SessionFence | None = None,
     to_client: Callable[[bytes], Awaitable[None]] | None = None,
 ) -> AsyncIterator[Session]:
-    """Start the server of a config, and yield a session that has done the handshake with it.
+    """Start the configured server, and yield an initialized session.
 
-    `wrap_server` may put something between the session and the server. `fence` gets the calls of fenced tools; without
-    it all calls pass. `to_client` gets the lines for a client. Raises EpochfenceError if the server ends or is silent.
+    `wrap_server` can intercept the traffic. Without a `fence`, all calls pass through. Raises EpochfenceError if the
+    server exits or does not respond.
     """
     errors = os.fdopen(os.dup(sys.stderr.fileno()), "wb", buffering=0)  # npx writes its errors there
     greeting = with_user(config.server, Greeting(dict(os.environ), str(Path.cwd()), errors))
@@ -64,19 +69,19 @@ async def greeted(
 
 
 async def described(session: Session, path: Path) -> dict[str, ListedTool]:
-    """The server's tools by their names, with what `serve --observe` has seen of them."""
+    """List the server's tools by name, with the observations from `serve --observe`."""
     await session.list_tools()
     observed = seen_in(place_of(path).observed)
     return {name: replace(tool, seen=observed.get(name, NOTHING_SEEN)) for name, tool in session.tools.items()}
 
 
 class ToolAssessment(NamedTuple):
-    """What `check` has found out about one tool.
+    """The result of checking one tool.
 
-    - `fenced`: its table in the config, or None.
-    - `drafted`: a possible undo, judged by names and schemas.
-    - `active`: the keys that `--apply` writes into its table.
-    - `comment`: the lines that `--apply` writes if there is no active undo.
+    - `config`: its existing table, if any.
+    - `guess`: a possible undo.
+    - `new_keys`: the keys that `--apply` adds to its table.
+    - `comment_lines`: the comment that `--apply` writes if there is no proven undo.
     """
 
     tool: ListedTool
@@ -88,7 +93,6 @@ class ToolAssessment(NamedTuple):
 
     @property
     def undone(self) -> str:
-        """The undo of the tool, or a possible one, in a few words."""
         if not self.tool.has_effect and self.fenced is None:
             return "only reads"
         for table in (self.fenced, ToolConfig(**self.active)):
@@ -104,7 +108,6 @@ class ToolAssessment(NamedTuple):
         return f"{instead}; perhaps {how}, if a probe shows it"
 
     def as_json(self) -> dict[str, Any]:
-        """The finding as JSON."""
         is_active = ToolConfig(**self.active).has_undo
         return {
             "tool": self.tool.name,
@@ -117,7 +120,6 @@ class ToolAssessment(NamedTuple):
 
 
 def _how_it_is_undone(name: str, table: ToolConfig) -> str:
-    """A few words for the undo in the table of the tool `name`, and for the source of its arguments."""
     undo = table.undo or table.undo_new
     if config_mistakes.is_write_back(name, undo, table.undo_arguments):
         return "written back"
@@ -127,9 +129,9 @@ def _how_it_is_undone(name: str, table: ToolConfig) -> str:
 
 
 async def examine(path: Path, text: str = "") -> list[ToolAssessment]:
-    """Start the server of a config and check its tools. No tool is called.
+    """Start the server, and assess every tool that it lists or the config names.
 
-    `text` is the config, if there is no file yet. Tools that only the config names are checked too.
+    Pass `config_text` if the file does not exist yet.
     """
     text = text or read_file(path)
     config = config_of(text, path)
@@ -140,10 +142,7 @@ async def examine(path: Path, text: str = "") -> list[ToolAssessment]:
 
 
 def _with_resources(findings: list[ToolAssessment]) -> list[ToolAssessment]:
-    """Give each new table and each new undo its resources, also to the other tools that change the same things.
-
-    A resource with a kind never meets one without. So a config that has resources without kinds gets more of these.
-    """
+    """Suggest a `resource` for each new table and new undo, and for other tools that change the same objects."""
     undo_resources = {
         finding.tool.name: resource_of(finding.tool, finding.drafted)
         for finding in findings
@@ -151,6 +150,7 @@ def _with_resources(findings: list[ToolAssessment]) -> list[ToolAssessment]:
     }
     protected = [name for names in undo_resources.values() for name in names]
     tables = [finding.fenced for finding in findings if finding.fenced is not None]
+    # A resource with a kind (`{ file = ... }`) never conflicts with one without, so follow the config's existing style.
     uses_kinds = not any(table.resource and isinstance(table.resource, list) for table in tables)
 
     def with_resource(finding: ToolAssessment) -> ToolAssessment:
@@ -172,7 +172,7 @@ def _with_resources(findings: list[ToolAssessment]) -> list[ToolAssessment]:
 def _finding(
     path: Path, text: str, config: Config, tool: ListedTool, tools: Mapping[str, ListedTool]
 ) -> ToolAssessment:
-    """Check one tool against its table in the config `text`. A guess counts only while the table has no undo."""
+    """Validate a tool's table, and guess an undo if it has none."""
     table = config.tools.get(tool.name)
     guess = None
     proven = None
@@ -196,11 +196,8 @@ def _finding(
     return ToolAssessment(tool, table, guess, warnings, active, comment)
 
 
-# ---- a draft --------------------------------------------------------------------------------------------------------
-
-
 def draft(findings: list[ToolAssessment]) -> str:
-    """TOML for the tools that have an effect and are not fenced yet. Empty if there is none."""
+    """Return TOML for the unconfigured tools that have an effect, or "" if there are none."""
     tables = []
     for finding in findings:
         if finding.fenced is None and finding.tool.has_effect:
@@ -210,17 +207,15 @@ def draft(findings: list[ToolAssessment]) -> str:
 
 
 def completions(findings: list[ToolAssessment]) -> str:
-    """The new lines for the tables of an earlier draft, each under the name of its table."""
+    """Return the lines to add to existing tables, each under its table header."""
     return "".join(_table(finding, []) for finding in _completed(findings))
 
 
 def _completed(findings: list[ToolAssessment]) -> list[ToolAssessment]:
-    """The findings that add keys or a comment to a table that the config has already."""
     return [finding for finding in findings if finding.fenced is not None and (finding.active or finding.comment)]
 
 
 def _table(finding: ToolAssessment, first_lines: list[str]) -> str:
-    """The TOML of a tool's table: its header, `first_lines`, its active keys and its comment."""
     return "\n".join(
         ["", drafts.header(finding.tool.name), *first_lines, *key_lines(finding.active), *finding.comment, ""]
     )
@@ -242,7 +237,7 @@ def apply_draft(path: Path, new_config: str, findings: list[ToolAssessment]) -> 
 
 
 def require_its_server(path: Path, new_config: str) -> None:
-    """Raise UsageError if `new_config` is given, and the config at `path` names another server than that text."""
+    """Raise UsageError if `new_config` is non-empty and names a different server than the file at `path`."""
     if not new_config:
         return
     server = read_config(path).server

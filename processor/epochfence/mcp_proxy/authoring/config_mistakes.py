@@ -1,4 +1,8 @@
-"""Finds mistakes in the table of a fenced tool that leave the config valid. `check` and `serve` tell them."""
+"""Lints a `[tools.NAME]` table for mistakes that pass validation. `mcp check` and `mcp serve` print the warnings.
+
+A table's argument *templates* contain JSON paths into the call's `$.arguments`, its `$.result`, or `$.before` (the
+result of the tool that reads the old state). A typical mistake is `$.result.id` for `$.result.json.id`.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -26,7 +30,7 @@ _PATTERNS = (
 
 
 def in_itself(table: ToolConfig) -> Iterator[str]:
-    """The mistakes that a tool's table shows without the server: wrong paths, and patterns that are too slow."""
+    """Yield the warnings that need no server: malformed paths and slow patterns."""
     for template in table.templates:
         for value in parts_of(template):
             if isinstance(value, str) and not is_path(value) and _LIKE_A_PATH.search(value):
@@ -40,7 +44,7 @@ def in_itself(table: ToolConfig) -> Iterator[str]:
 
 
 def _never_has_a_value(path: str) -> str | None:
-    """A warning if a path into `$.result` or `$.before` cannot fit any answer of MCP. None if it may fit."""
+    """Return a warning if a `$.result` or `$.before` path cannot match any MCP result."""
     root, *steps = steps_of(path)
     if root not in ("result", "before") or not steps:
         return None
@@ -49,7 +53,8 @@ def _never_has_a_value(path: str) -> str | None:
     if steps[0] == "content":
         if len(steps) > 1 and steps[1] != "*" and not steps[1].isdigit():
             return f"{path}: the content of an answer is a list. Write $.{root}.text or $.{root}.json"
-        steps = steps[2:]  # the steps within one part of the content
+        # Skip `content[i]`.
+        steps = steps[2:]
     if len(steps) > 1 and steps[0] == "text":
         return f"{path}: a text has no parts. $.{root}.json parses it"
     return None
@@ -65,7 +70,7 @@ def _has_a_loose_item(template: Any) -> bool:
 
 
 def with_the_server(name: str, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
-    """The mistakes in the table of the tool `name` that the server's list of `tools` shows."""
+    """Yield warnings where the table disagrees with the server's tools and schemas."""
     tool = tools.get(name)
     if tool is None:
         alike = get_close_matches(name, tools, n=1)
@@ -94,16 +99,16 @@ def with_the_server(name: str, table: ToolConfig, tools: Mapping[str, ListedTool
 
 
 def is_write_back(name: str, undo: str | None, undo_arguments: Mapping[str, Any] | None) -> bool:
-    """Whether the tool `name` is undone by itself, with an old value."""
+    """Whether the undo calls the same tool again with the old value."""
     return undo == name and uses(undo_arguments, "before")
 
 
 def lost_by_write_back(
     tool: ListedTool, undo_arguments: Mapping[str, Any], tools: Mapping[str, ListedTool]
 ) -> str | None:
-    """A part of a thing's state that this write-back does not restore, such as an expiry. None if none is known.
+    """Return an option, such as an expiry, that writing the old value back would lose, or None.
 
-    The old value may have been written with any option of the tool, and readings seldom show these options.
+    The old value may have been written with any of the tool's options, and read tools rarely return them.
     """
     for name, schema in tool.parameters.items():
         if name not in undo_arguments and schema.get("type") != "boolean":
@@ -113,7 +118,7 @@ def lost_by_write_back(
 
 
 def _wrong_arguments(tool: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
-    """A warning for each argument that the tool does not take, and for each required one that is missing."""
+    """Yield a warning for each unknown or missing argument."""
     if tool.parameters:
         yield from (f"{tool.name} takes no {name!r}" for name in arguments if name not in tool.parameters)
     if tool.takes.get("required"):
@@ -121,10 +126,9 @@ def _wrong_arguments(tool: ListedTool, arguments: Mapping[str, Any]) -> Iterator
 
 
 def dropped_options(tool: ListedTool, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[tuple[str, str]]:
-    """The optional parameters, such as `branch`, that the table does not pass on to its reading, lookup or undo.
+    """Yield (config key, parameter) for each optional parameter that is not forwarded, such as ("undo", "branch").
 
-    Each item is the key in the table, such as "undo", and the name of the parameter. A request that takes values from
-    an answer is left out, because those values name the thing.
+    Requests built from a result are skipped, because the result already identifies the object.
     """
     for key, (called_tool, arguments) in table.calls.items():
         is_from_an_answer = uses(arguments, "result") or uses(arguments, "before")
@@ -136,14 +140,14 @@ def dropped_options(tool: ListedTool, table: ToolConfig, tools: Mapping[str, Lis
 
 
 def _may_be_left_out(path: str, tool: ListedTool) -> bool:
-    """Whether a path without `?` at its end names an argument that the tool does not require."""
+    """Whether a path refers to an optional argument without being marked optional by a trailing `?`."""
     root, *steps = steps_of(path)
     is_argument = root == "arguments" and steps and steps[0] in tool.parameters
     return bool(is_argument) and steps[0] not in tool.required and not is_optional(path)
 
 
 def _not_in_the_schema(path: str, tool: ListedTool, reader: ListedTool | None) -> str | None:
-    """A warning if a path names a field that the tool's schemas rule out. `reader` is the tool `before`."""
+    """Return a warning if the path names a field that the input or output schema rules out."""
     root, *steps = steps_of(path)
     schema = {"arguments": tool.takes, "result": tool.gives, "before": reader.gives if reader else None}.get(root)
     if root != "arguments":
@@ -168,7 +172,7 @@ def _not_in_the_schema(path: str, tool: ListedTool, reader: ListedTool | None) -
 
 
 def risks(tool: ListedTool, table: ToolConfig) -> Iterator[str]:
-    """The ways in which a config that fits its server could take away too much."""
+    """Yield warnings about a valid undo that is unnecessary, or could remove more than the call's own effect."""
     if tool.is_read_only:
         yield "the server says that it only reads, so there is nothing to undo"
     if table.undo not in (None, tool.name) and tool.makes_something and not table.needs_result and not table.before:

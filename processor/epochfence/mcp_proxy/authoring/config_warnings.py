@@ -1,4 +1,4 @@
-"""Tells a client of `serve` the mistakes in its config, on its standard error and in the daemon's log."""
+"""Reports config mistakes during `mcp serve`, on the client's stderr and in the daemon's log."""
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
@@ -17,7 +17,7 @@ log = Log()
 
 
 class ConfigWarnings:
-    """The warnings for one client. `say` gets each line for the client's standard error."""
+    """Reports each config mistake once to one client."""
 
     def __init__(self, path: Path, config: Config, files: DaemonFiles, say: Callable[[str], None]) -> None:
         self._path = path
@@ -27,28 +27,25 @@ class ConfigWarnings:
         self._told: set[str] = set()
 
     def at_the_start(self) -> None:
-        """Tell the mistakes that show without the server."""
         for name, table in self._config.tools.items():
             self._tell(name, config_mistakes.in_itself(table))
             if may_be_a_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):
                 self._tell_once_of_a_guess(name, table)
 
     def compare_with(self, tools: Mapping[str, ListedTool]) -> None:
-        """Tell the mistakes that the server's list of tools shows."""
         for name, table in self._config.tools.items():
             self._tell(name, config_mistakes.with_the_server(name, table, tools))
 
     def of_a_call(self, warning: str) -> None:
-        """Write a warning that a call may take effect twice to the log and to the client's standard error."""
         log.warning("a call may take effect twice", doubt=printable(warning))
         self._say(f"epochfence: {printable(warning)}\n")
 
     def forget_client(self) -> None:
-        """Write no more lines to the client's standard error, which is closed next."""
+        """Stop writing to the client's stderr, which is about to be closed."""
         self._say = lambda _: None
 
     def _tell_once_of_a_guess(self, name: str, table: ToolConfig) -> None:
-        """Warn the first client that this undo may be a guess. A file remembers the warning."""
+        """Warn that an older release may have guessed this undo. A marker file limits this to the first client."""
         mark = self._files.warned / hashlib.sha256(repr((name, table.calls)).encode()).hexdigest()[:16]
         if mark.exists():
             return
@@ -59,7 +56,6 @@ class ConfigWarnings:
         self._tell(name, [f"{guess}. An unproven undo can destroy data. Try it with `epochfence mcp probe`"])
 
     def _tell(self, name: str, warnings: Iterable[str]) -> None:
-        """Write each warning about the tool `name` to the log and to the client, once for each client."""
         for line in (printable(f"[tools.{name}]: {warning}") for warning in warnings):
             if line not in self._told:
                 self._told.add(line)

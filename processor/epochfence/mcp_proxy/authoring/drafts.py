@@ -1,7 +1,7 @@
-"""Writes the tables that `epochfence mcp check` suggests.
+"""Formats the TOML that `epochfence mcp check` suggests, and inserts it into the config file.
 
-A guess is never active. It stands in its table as a comment, with the command that tries it. A later check replaces
-the comment by the proven undo.
+A guessed undo is written as a comment, along with the `mcp probe` command that tests it. Once it is proven, a later
+check replaces the comment with real keys. Edits are line-based, which preserves the user's formatting.
 """
 
 import json
@@ -24,14 +24,13 @@ from epochfence.system.files import replace_file
 from epochfence.text.toml_text import as_key, key_lines
 
 Table = dict[str, Any]
-"""The keys of a fenced tool."""
+"""The contents of a `[tools.NAME]` table."""
 
 _SHORTEST_S = 10
-"""The shortest deadline in a draft."""
 FINISH = 'in_doubt = "finish"  # until an undo is proven'
-"""The line of a new table without an undo. It is removed when the table gets one, unless a user has changed it."""
+"""Added to new tables without an undo. Removed once the table has one, unless the user edited the line."""
 _OTHER_TOOLS = 'other_tools = "finish"  # a tool without a table passes through only if it certainly reads'
-"""So a draft fences all that is fenced without a config: `open_ticket`, and a tool that the server gets later."""
+"""Matches the behavior without a config: ambiguous tools such as `open_ticket`, and tools added later, are fenced."""
 _NO_UNDO = "# No undo is known."
 _GUESS = "# A guess, and not active. Try it with a thing that you can spare:"
 _EARLIER_COMMENTS = (
@@ -49,29 +48,24 @@ _OUR_COMMENT = re.compile(
 )
 
 
-# ---- texts ----------------------------------------------------------------------------------------------------------
-
-
 def first_lines(path: Path, command: list[str]) -> str:
-    """The `[server]` table of a new config. `command`: the server's command line, or its URL."""
+    """Return the `[server]` table for a command line or URL."""
     name = re.sub(r"[^\w.-]+", "-", path.stem)[:64] or "server"
     return "\n".join([*server_table(name, command), _OTHER_TOOLS, _DOUBTFUL, ""])
 
 
 def header(name: str) -> str:
-    """The first line of a tool's table."""
     return f"[tools.{as_key(name)}]"
 
 
 def deadline_lines(tool: ListedTool) -> list[str]:
-    """A deadline that fits the observed calls, if there were any."""
+    """Suggest a timeout of ten times the slowest observed call, if any were observed."""
     slowest_s = tool.seen.slowest_s
     line = f"timeout_s = {max(_SHORTEST_S, math.ceil(slowest_s * 10))}  # the slowest call took {slowest_s:.1f} s"
     return [line] if tool.seen.calls else []
 
 
 def comment_lines(path: Path, tool: ListedTool, guess: UndoGuess | None) -> list[str]:
-    """The comment for a tool without an active undo. It shows the guess, and the command that tries it."""
     if guess is None:
         return [_NO_UNDO]
     if guess.arguments is None:
@@ -92,24 +86,20 @@ def comment_lines(path: Path, tool: ListedTool, guess: UndoGuess | None) -> list
 
 
 def _example(schema: Mapping[str, Any]) -> Any:
-    """A value that fits a parameter's schema, for the sample command in a comment."""
     if isinstance(schema.get("enum"), list) and schema["enum"]:
         return schema["enum"][0]
     examples = {"integer": 1, "number": 1, "boolean": False, "array": [], "object": {}}
     return examples.get(str(schema.get("type")), "probe")
 
 
-# ---- the file -------------------------------------------------------------------------------------------------------
-
-
 def is_untouched(text: str, name: str) -> bool:
-    """Whether a table still has the comment of an earlier check. A user who removes it wants no suggestion."""
+    """Whether the tool's table still has a comment from `check`. Users opt out of suggestions by deleting it."""
     lines = text.splitlines()
     return any(_OUR_COMMENT.fullmatch(lines[index]) for index in _lines_of_table(lines, name))
 
 
 def _lines_of_table(lines: list[str], name: str) -> range:
-    """The indexes of the lines in the table `[tools.NAME]`, after its header. Empty if there is no such table."""
+    """Return the line indexes of the body of `[tools.NAME]`, or `range(0)` if there is no such table."""
     for start, line in enumerate(lines, 1):
         with suppress(tomllib.TOMLDecodeError):
             if line.lstrip().startswith("[") and tomllib.loads(line) == {"tools": {name: {}}}:
@@ -119,10 +109,9 @@ def _lines_of_table(lines: list[str], name: str) -> range:
 
 
 def with_lines(text: str, name: str, new_lines: list[str], *, keep_comment: bool, has_undo: bool) -> str:
-    """The text of a config, with `new_lines` at the top of the table of the tool `name`. Raises UsageError.
+    """Return the config with `new_lines` at the top of the tool's table. Raises UsageError if the table is missing.
 
-    The comment of an earlier check is removed unless `keep_comment` is set. If the table `has_undo` now, the drafted
-    line `in_doubt = "finish"` is removed too.
+    Generated comments are removed unless `keep_comment` is set, and `FINISH_LINE` is removed if `has_undo` is set.
     """
     lines = text.splitlines()
     table = _lines_of_table(lines, name)
@@ -135,7 +124,7 @@ def with_lines(text: str, name: str, new_lines: list[str], *, keep_comment: bool
 
 
 def write_config(path: Path, text: str) -> None:
-    """Write a config in one step, so that a full disk cannot destroy it. Raises UsageError."""
+    """Validate the config and write it atomically. Raises UsageError."""
     config_of(text, path)
     try:
         replace_file(path.resolve(), text)

@@ -1,4 +1,4 @@
-"""Collects the results of `mcp probe` under the names of checks that the probe of Python tools has too."""
+"""Collects the results of `mcp probe`, in the same report format as the probe for Python tools."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,7 +18,7 @@ _FIXES = {
 
 
 class ProbeRecorder:
-    """The steps and results of one `mcp probe`. An error of the class `failure` fails a check."""
+    """Records the steps and check results of one probe."""
 
     def __init__(self, tool: str, failure: type[Exception]) -> None:
         self.results = ProbeResults(tool)
@@ -28,7 +28,7 @@ class ProbeRecorder:
 
     @contextmanager
     def checking(self, check: ProbeCheck) -> Iterator[None]:
-        """Record the result of a block. Its error is raised again, and counts for the innermost check."""
+        """Record the block's result. A `failure_type` error fails only the innermost check, and propagates."""
         try:
             yield
         except self._failure as error:
@@ -43,7 +43,7 @@ class ProbeRecorder:
         self.results.add_finding(ProbeFinding(check, problem, tuple(self.steps), fix=_FIXES[check]))
 
     def report(self, *, is_effect_seen: bool) -> ProbeReport:
-        """The report at the end. No check has passed unless a reading has shown the effect."""
+        """Build the final report. Passes count only if a read tool observed the call's effect."""
         results = self.results
         if is_effect_seen:
             results.add_pass(ProbeCheck.EFFECT)

@@ -1,7 +1,7 @@
-"""`epochfence mcp -- COMMAND`: writes the config that a server without one gets. It finishes every tool with an effect.
+"""Generates the default config for `epochfence mcp -- COMMAND`, which fences every tool that may write.
 
-The daemon and `mcp status` know a server by the path of its config. So each command has one file, in the state
-directory. A command line may hold a secret, so the file has only a mask, and the daemon gets the command in a variable.
+The daemon and `mcp status` identify a server by its config path, so each command gets a file in the state directory.
+The command may contain secrets, so the file holds a placeholder, and an environment variable passes on the real one.
 """
 
 import hashlib
@@ -18,26 +18,23 @@ from epochfence.system.files import replace_file
 from epochfence.text.toml_text import key_lines
 
 _STARTS_A_PROGRAM = re.compile(r"bunx?|deno|dlx|docker|env|exec|node|npm|npx|pipx|pnpm|python[\d.]*|run|tool|uvx?|yarn")
-"""These words of a command line do not name the server. A later word does."""
 _OPTIONS_WITHOUT_A_VALUE = ("-y", "--yes", "-m", "-i", "--rm")
-"""The word after one of these options may be the server's name."""
+"""Options after which the next argument may be the server's name."""
 _NAME_CHARACTERS = 40
 
 
 def is_url(command: list[str]) -> bool:
-    """Whether the words that name a server are a URL, and not a command line."""
     return len(command) == 1 and command[0].startswith(("http://", "https://"))
 
 
 def server_table(name: str, command: list[str]) -> list[str]:
-    """The lines of the table `[server]` for a command line or a URL."""
     if is_url(command):
         return ["[server]", *key_lines({"name": name, "url": command[0]})]
     return ["[server]", *key_lines({"name": name, "command": command})]
 
 
 def write_config_for(command: list[str]) -> Path:
-    """Write the config for a command line or a URL, unless it exists, and return its path. Raises UsageError."""
+    """Write the config if needed, export the command for the daemon, and return the path. Raises UsageError."""
     name = f"{_name_in(command)}-{hashlib.sha256(json.dumps(command).encode()).hexdigest()[:8]}"
     path = written_configs_folder() / f"{name}.toml"
     os.environ[SERVER_VARIABLE] = json.dumps({"url": command[0]} if is_url(command) else {"command": command})
@@ -52,7 +49,7 @@ def write_config_for(command: list[str]) -> Path:
 
 
 def _name_in(command: list[str]) -> str:
-    """A short name for the log: the host, the package or the program. Options and variables are left out."""
+    """Return a short name based on the host, package or program."""
     if is_url(command):
         try:
             name = urlsplit(command[0]).hostname or ""
@@ -64,9 +61,9 @@ def _name_in(command: list[str]) -> str:
 
 
 def _program_in(command: list[str]) -> str:
-    """The first word of a command line that names the server, without its folder, file ending or version.
+    """Return the server program without its directory, extension or version, or "" if there is none.
 
-    Options, their values, variables and launchers such as `npx` are skipped. Empty if no word is left.
+    For example, `npx -y @acme/files@1.2` gives "files".
     """
     is_value_of_option = False
     for word in command:

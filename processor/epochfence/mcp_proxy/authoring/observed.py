@@ -1,6 +1,6 @@
-"""Observes a server's tools without a fence: how long they take, and which fields their answers have.
+"""Records tool durations and result fields during `mcp serve --observe`, so that `mcp check` can draft a config.
 
-It keeps no values, only their paths, such as `$.result.json.id`.
+Only JSON paths such as `$.result.json.id` are stored, never their values.
 """
 
 import json
@@ -19,7 +19,7 @@ _MOST_PATHS = 60
 
 
 def note_answer(path: Path, tool: str, took_s: float, answer: ServerAnswer) -> None:
-    """Add a call's time, and the paths of the values in its answer, to the file. Errors are left out."""
+    """Merge a successful call's duration and result paths into the file."""
     if not answer.result or answer.result.get("isError"):
         return
     tools = seen_in(path)
@@ -31,7 +31,7 @@ def note_answer(path: Path, tool: str, took_s: float, answer: ServerAnswer) -> N
 
 
 def seen_in(path: Path) -> dict[str, ObservedCalls]:
-    """The observations in the file at `path`, by the names of the tools. Empty if the file is missing or damaged."""
+    """Return the observations by tool name, or `{}` if the file is missing or corrupt."""
     with suppress(OSError, ValueError, TypeError):
         tools = json.loads(path.read_text("utf-8"))
         return {
@@ -42,7 +42,7 @@ def seen_in(path: Path) -> dict[str, ObservedCalls]:
 
 
 def _value_paths(result: dict[str, Any]) -> Iterator[str]:
-    """The path of each value in a tool's result: in its `structuredContent`, or else in its first text that is JSON."""
+    """Yield the paths in `structuredContent`, or else in the first text part that is JSON."""
     structured = result.get("structuredContent")
     if isinstance(structured, dict):
         yield from _paths_below(structured, "$.result.structuredContent", _DEPTH)
@@ -51,7 +51,7 @@ def _value_paths(result: dict[str, Any]) -> Iterator[str]:
 
 
 def _paths_below(value: Any, path: str, depth: int) -> Iterator[str]:
-    """The paths of the texts and numbers in a value, down to `depth`. The first item of a list stands for all."""
+    """Yield the paths of strings and numbers, down to `depth`. Only the first item of a list is inspected."""
     if depth and isinstance(value, dict):
         for name, part in value.items():
             yield from _paths_below(part, step(path, name), depth - 1)

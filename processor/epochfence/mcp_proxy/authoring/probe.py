@@ -1,7 +1,10 @@
-"""`epochfence mcp probe`: makes a late call on the user's own server, once without the fence and once with it.
+"""`epochfence mcp probe`: tests a tool's undo by making a late call to the user's real server.
 
-The call is held back until the client has given up, as in a slow network. Then it reaches the server. `Trial` judges
-the undo.
+The request is delayed until the client has timed out, as on a slow network, and only then reaches the server. There are
+two phases:
+
+1. `run_unfenced` shows the late effect, while `UndoTrial` checks that the undo restores the server's state.
+2. `run_fenced` repeats the call through a `ProxyFence`, and checks that the fence undoes it.
 """
 
 import asyncio
@@ -42,7 +45,7 @@ _CALL = "probe"
 
 
 class ProbeStep(NamedTuple):
-    """An event of the probe. `at_s`: seconds since the beginning of this half."""
+    """A progress event, such as "client" "gives up". `elapsed_s` counts from the start of the phase."""
 
     at_s: float
     who: str
@@ -50,10 +53,9 @@ class ProbeStep(NamedTuple):
 
 
 class Held:
-    """The real server behind a network that can hold back a call of the tool named `tool`.
+    """Wraps the real server, and can hold back the next call to `tool` until `release`.
 
-    `tell(who, what)` gets a step for each call that reaches the server, and for each answer. Tools in `quiet` are left
-    out.
+    Calls and responses are reported through `report_step(actor, action)`, except those of `unreported_tools`.
     """
 
     def __init__(self, server: RealServer, tool: str, tell: Callable[[str, str], None]) -> None:
@@ -62,17 +64,15 @@ class Held:
         self._tell = tell
         self._line: bytes | None = None
         self.holds_next = False
-        """Whether the next call of the tool is held back."""
         self.quiet: set[str] = set()
         self.passed: list[str] = []
-        """The tool of each call that has reached the server, without the quiet ones."""
+        """One tool name for each reported call that reached the server."""
         self._called: dict[str, str] = {}
 
     async def start(self) -> None:
-        """Do nothing, because the real server is started already."""
+        """Do nothing: the wrapped server is already running."""
 
     async def send(self, line: bytes) -> None:
-        """Send a message on. The call that is to be held back waits for `let_go`."""
         message = json.loads(line)
         if message.get("method") != "tools/call" or message["params"]["name"] in self.quiet:
             await self._server.send(line)
@@ -84,7 +84,6 @@ class Held:
             await self._pass(message, line)
 
     async def _pass(self, message: Message, line: bytes) -> None:
-        """Send a call to the server, and report that. Its id is noted, so that `lines` can report its answer too."""
         name = message["params"]["name"]
         self._called[str(message["id"])] = name
         self.passed.append(name)
@@ -92,14 +91,13 @@ class Held:
         await self._server.send(line)
 
     async def let_go(self) -> None:
-        """Send the held call."""
         line = self._line
         self._line = None
         if line is not None:
             await self._pass(json.loads(line), line)
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """The real server's messages. `tell` gets its answers to calls."""
+        """Yield the server's messages, reporting its responses to tool calls."""
         async for line in self._server.lines():
             message = message_in(line) or {"method": None}
             if "method" not in message and (name := self._called.pop(str(message.get("id")), None)):
@@ -111,18 +109,17 @@ class Held:
             yield line
 
     def end_input(self) -> None:
-        """End the real server's input."""
         self._server.end_input()
 
     async def close(self) -> None:
-        """End the real server."""
         await self._server.close()
 
 
 class Probe:
-    """Both halves of the probe: `without` and then `fenced`. `show` gets each step as it happens.
+    """Probes one tool. Call `run_unfenced`, then `run_fenced`.
 
-    `asked`: the user's own calls that read the state (`--read`). `ignored`: reading tools that are not called.
+    `extra_reads` are additional requests that read the state (`--read`). `ignored_tools` are read tools to skip
+    (`--ignore`).
     """
 
     def __init__(
@@ -149,15 +146,14 @@ class Probe:
         self._servers: list[Held] = []
         self._since_s = time.monotonic()
         self.undo = table.undo or table.undo_new
-        """The tool that undoes the probed tool. None if the probe tries a guess."""
+        """None if no undo is configured, in which case the probe tests a guess."""
 
     def _tell(self, who: str, what: str) -> None:
-        """Show a step of the probe with its time. `who` is the actor, such as "client", and `what` is its act."""
         self._show(ProbeStep(time.monotonic() - self._since_s, who, what))
         self._recorder.steps.append(f"{who}: {what:.200}")
 
     def report(self) -> ProbeReport:
-        """The results by check. Ask this after both halves, or after a WrongUndoError."""
+        """Return the result of each check. Valid after both phases, or after a WrongUndoError."""
         results = self._recorder.results
         table = self._trial.fenced
         writers = (self._tool, table.undo, table.undo_new)  # a write-back is a call of the tool itself
@@ -167,21 +163,21 @@ class Probe:
 
     @property
     def is_proven(self) -> bool:
-        """Whether a reading has seen the effect come and go. Ask this after both halves."""
+        """Whether a read showed the effect appear and disappear. Valid after both phases."""
         return self._trial.is_seen
 
     def remember(self) -> None:
-        """Store the proof. The next `check --apply` activates a proven guess, and `serve` does not warn."""
+        """Store the proof, so that `check --apply` activates the guess and `serve` stops warning about the undo."""
         if not self.is_proven:
             return
         trial = self._trial
         table = trial.learned or {"undo": self._table.undo, "undo_arguments": self._table.undo_arguments}
         remember_proof(self._path, self._config.server, self._tool, trial.guess, table)
 
-    # ---- without ----------------------------------------------------------------------------------------------------
+    # ---- phase 1: without the fence ----------------------------------------------------------------------------------
 
     async def without(self) -> None:
-        """The half without a fence: the client gives up, and the effect comes. Raises the errors of `Trial.run`."""
+        """Make the late call directly, and test the undo. Raises the errors of `UndoTrial.run`."""
         async with self._greeted() as (session, held):
             tools = await described(session, self._path)
             for name in (self._tool, *(request.tool for request in self._asked)):
@@ -199,7 +195,6 @@ class Probe:
                 await self._trial.run(self._arguments, partial(self._given_up, session, held))
 
     async def _given_up(self, session: Session, held: Held, arguments: dict[str, Any]) -> ServerAnswer:
-        """Make a call that is held back beyond the client's deadline. Returns the server's late answer."""
         held.holds_next = True
         calling = asyncio.create_task(answer_to(session, ToolRequest(self._tool, arguments)))
         await asyncio.sleep(DEADLINE_S)
@@ -210,10 +205,10 @@ class Probe:
         self._tell("client", "does not read the late answer")
         return answer
 
-    # ---- with -------------------------------------------------------------------------------------------------------
+    # ---- phase 2: with the fence -------------------------------------------------------------------------------------
 
     async def fenced(self) -> bool:
-        """The half with a fence and a temporary log. Returns whether an operator must look. Raises WrongUndoError."""
+        """Make the late call with a temporary log. Return True if it was escalated. Raises WrongUndoError."""
         timeout_s = DEADLINE_S + 2 * self._trial.slowest_reading_s  # `before` must answer within the timeout too
         changes = {"in_doubt": "undo", "timeout_s": timeout_s, "max_timeout_s": None, "key": None}
         tool = self._trial.fenced.model_copy(update=changes)
@@ -241,11 +236,7 @@ class Probe:
         return needs_a_person
 
     async def _late_call(self, fence: ProxyFence) -> str | None:
-        """Make a late call through the fence, and wait until the fence has undone it.
-
-        Returns the words for a difference between the state before the call and after its undo, or None if there is
-        none.
-        """
+        """Wait until the fence has undone a late call, and describe any remaining change to the server's state."""
         for_client: asyncio.Queue[Message] = asyncio.Queue()
 
         async def to_client(line: bytes) -> None:
@@ -274,17 +265,14 @@ class Probe:
             return difference(state, await read_state(session, readings))
 
     async def _refuse_new_session(self, _: str | None) -> Session:
-        """The fence asks for a new session only if the call's own server has ended. A probe fails then."""
+        """The fence requests a new session only if the server has exited, which fails the probe."""
         raise EpochfenceError("the server has ended during the probe")
 
     @asynccontextmanager
     async def _greeted(
         self, fence: SessionFence | None = None, to_client: Callable[[bytes], Awaitable[None]] | None = None
     ) -> AsyncIterator[tuple[Session, Held]]:
-        """Start the server behind a `Held`, and yield the session and that `Held`.
-
-        The clock of the steps starts anew.
-        """
+        """Start a phase: launch the server behind a `DelayingServer`, and reset the steps and their clock."""
         held: list[Held] = []
 
         def wrap_server(server: RealServer) -> RealServer:

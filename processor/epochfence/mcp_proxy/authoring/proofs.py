@@ -1,6 +1,7 @@
-"""Remembers the undos that `probe` has shown right. `check --apply` activates an undo only if it finds it here.
+"""Stores *proofs*: the undos that `mcp probe` has verified. `check --apply` activates only these.
 
-The file has an entry for each tool: a digest of the server and the guess, and the keys that were proven.
+The file maps each tool name to `table` (the verified config keys), `of` (a fingerprint of the server and the guessed
+undo) and `server` (a fingerprint of the server alone). A changed fingerprint invalidates the proof.
 """
 
 import hashlib
@@ -15,11 +16,11 @@ from epochfence.mcp_proxy.state_directory import place_of
 from epochfence.system.files import replace_file
 
 _PROBE_VERSION = 2
-"""Part of each digest. A proof of an earlier probe, which tried fewer cases, does not count."""
+"""Invalidates proofs from older probes, which tested fewer cases."""
 
 
 def remember_proof(path: Path, server: ServerConfig, name: str, guess: UndoGuess | None, table: dict[str, Any]) -> None:
-    """Store the keys that a probe has shown right for the tool `name`. `guess` is None if the config had the undo."""
+    """Store a tool's verified keys. `guess` is None if the undo came from the config."""
     proofs = _proofs(path)
     proofs[name] = {"of": _digest(server, guess), "server": _digest(server, None), "table": table}
     file = place_of(path).make().proven
@@ -27,13 +28,13 @@ def remember_proof(path: Path, server: ServerConfig, name: str, guess: UndoGuess
 
 
 def proof_of(path: Path, server: ServerConfig, name: str, guess: UndoGuess) -> dict[str, Any] | None:
-    """The proven keys. None if there was no probe of this guess with this server."""
+    """Return the verified keys, or None if this guess has not been probed on this server."""
     proof = _proofs(path).get(name, {})
     return None if proof.get("of") != _digest(server, guess) else dict(proof["table"])
 
 
 def is_proven(path: Path, server: ServerConfig, name: str, configured: ToolConfig) -> bool:
-    """Whether a probe with this server has shown the `undo` of this table right."""
+    """Whether the configured undo has been verified on this server."""
     proof = _proofs(path).get(name, {})
     if proof.get("server") != _digest(server, None):
         return False
@@ -45,13 +46,11 @@ def is_proven(path: Path, server: ServerConfig, name: str, configured: ToolConfi
 
 
 def _proofs(path: Path) -> dict[str, Any]:
-    """The stored proofs for the config at `path`, by the names of the tools. Empty if the file cannot be read."""
     with suppress(OSError, ValueError, TypeError):
         return dict(json.loads(place_of(path).proven.read_text("utf-8")))
     return {}
 
 
 def _digest(server: ServerConfig, guess: UndoGuess | None) -> str:
-    """A digest of the server and a guess. A proof counts only while both are the same as in its probe."""
     text = json.dumps([_PROBE_VERSION, server.command, server.url, guess], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()

@@ -1,4 +1,8 @@
-"""Judges by the names of a tool's parameters which things its calls change. A draft has these as `resource`."""
+"""Guesses a tool's `resource` setting from its parameter names, for `mcp check`.
+
+A resource is a lock key for the object that a call changes, such as `{ issue = "$.arguments.issue_id" }`, where "issue"
+is its *kind*. Calls that share one are serialized, so that a late call or its undo cannot overwrite a newer change.
+"""
 
 from collections.abc import Iterable
 from typing import Final
@@ -10,20 +14,21 @@ from epochfence.mcp_proxy.transport.tool_hints import BODIES, NAMES, ListedTool,
 _SAYS_WHICH_ONE: Final = frozenset(
     ["dest", "destination", "dst", "from", "new", "old", "output", "parent", "source", "src", "target", "to"]
 )
-"""`source_sheet` and `sheet` name things of one kind."""
+"""Ignored when guessing a kind: `source_sheet` and `sheet` are both sheets."""
 _NAMES_A_FILE: Final = frozenset(["dir", "directory", "file", "filename", "filepath", "folder", "path"])
 
 
 def resource_of(tool: ListedTool, undo: UndoGuess) -> list[str]:
-    """The thing that a call changes, so that no other call changes it before a late call's undo.
+    """Return the argument paths that identify what the undo would change.
 
-    The result has paths into the call's arguments. If no argument names a thing, it has the last word of the tool's
-    name, which stands for all such things.
+    If no argument does, return the last word of the tool's name, which locks all objects of that kind.
     """
-    if undo.is_from_answer:  # the caller names only the items of a list; a single new thing has no name yet
+    # A single new object has no id before the call. Only list items that the caller names can be locked.
+    if undo.is_from_answer:
         lists = [path.replace("$.result.structuredContent", "$.arguments") for path in paths_in(undo.arguments)]
         return [path for path in lists if "[*]" in path and _is_in_items(steps_of(path)[1:], tool)]
-    if undo.tool == tool.name and not uses(undo.arguments, "before"):  # a move changes both of its places
+    # A move changes both its source and its destination.
+    if undo.tool == tool.name and not uses(undo.arguments, "before"):
         return [step("$.arguments", name) for name in from_and_to(tool) or ()]
     passed_to_undo = [name for name in tool.required if name in (undo.arguments or {}) and name not in BODIES]
     texts = [name for name in passed_to_undo if tool.parameters[name].get("type", "string") == "string"]
@@ -34,20 +39,20 @@ def resource_of(tool: ListedTool, undo: UndoGuess) -> list[str]:
 
 
 def _is_in_items(steps: tuple[str, ...], tool: ListedTool) -> bool:
-    """Whether steps such as `entities`, `*`, `name` lead to a field of the items of a parameter."""
+    """Whether segments such as `("entities", "*", "name")` refer to a field of a list parameter's items."""
     return len(steps) == 3 and steps[2] in properties_of(as_object(tool.parameters.get(steps[0], {}).get("items")))
 
 
 def named_things(tool: ListedTool) -> list[str]:
-    """The required parameters that name a thing. Without an undo too, a late call must not overtake the next one."""
+    """Return the paths of required identifier parameters. Even without an undo, calls on one object need ordering."""
     names = [name for name in tool.required if words_of(name) and words_of(name)[-1] in NAMES]
     return [step("$.arguments", name) for name in names]
 
 
 def shared_resource(tool: ListedTool, resources: Iterable[str]) -> list[str]:
-    """The resources of a tool that match the `resources` of other tools.
+    """Return this tool's counterparts of other tools' `resources`.
 
-    A parameter matches a path if both end in the same word. A word of the tool's name matches an equal plain name.
+    A parameter matches a path that ends in the same word. A word of the tool's name matches an equal literal.
     """
     paths = {resource for resource in resources if is_path(resource)}
     last_words = {word for resource in paths if len(steps_of(resource)) == 2 for word in words_of(resource)[-1:]}
@@ -56,18 +61,19 @@ def shared_resource(tool: ListedTool, resources: Iterable[str]) -> list[str]:
 
 
 def by_kind(tool: ListedTool, resources: list[str]) -> dict[str, str | list[str]]:
-    """The resources as the table for the config. With their kinds, issue 7 and user 7 are two things."""
+    """Build the config's `resource` table. Kinds keep issue 7 from conflicting with user 7."""
     table: dict[str, list[str]] = {}
     for resource in resources:
         if is_path(resource):
             table.setdefault(_kind_of(resource, tool), []).append(resource)
         else:
-            table.setdefault(resource, []).append("all")  # a subject as a whole, such as all rows
+            # A literal such as "row" locks all rows.
+            table.setdefault(resource, []).append("all")
     return {kind: values if values[1:] else values[0] for kind, values in table.items()}
 
 
 def _kind_of(path: str, tool: ListedTool) -> str:
-    """The kind of thing that an argument names: "issue" for `issue_id`, and also for the `id` of `close_issue`."""
+    """Return "issue" for `issue_id`, and also for the `id` parameter of `close_issue`."""
     words = [word for name in steps_of(path)[1:] for word in words_of(name) if word not in _SAYS_WHICH_ONE]
     if not words or _NAMES_A_FILE.intersection(words):
         return "file"

@@ -1,4 +1,8 @@
-"""Reads a server's state for `probe`, compares two readings, and learns how the server words its answers."""
+"""Snapshots an MCP server's state for `mcp probe`, and derives config patterns from its responses.
+
+A snapshot consists of the responses of the read-only tools that can be called with the probed call's arguments. For
+`write_file(path="a.txt")`, that might be `read_file(path="a.txt")` and `list_files()`. A correct undo restores it.
+"""
 
 import json
 import re
@@ -17,7 +21,7 @@ from epochfence.mcp_proxy.transport.tool_hints import BODIES, NAMES, ListedTool
 from epochfence.system.asyncio_compat import timeout
 
 ServerState = dict[str, str]
-"""A reading's tool and arguments -> its answer."""
+"""Maps each read request (tool name and JSON arguments) to its response text."""
 
 _READINGS = 25
 _ANSWER_S = 60.0
@@ -26,18 +30,18 @@ _SUCCESS_CHARACTERS = 200
 _SAYS_HOW_IT_WENT = ("message", "outcome", "result", "state", "status")
 _ANY_TEXT = "\0"
 _ANY_WORD = "\1"
-"""These two stand in for the changing parts of a text while the rest is escaped."""
+"""Placeholders for the variable parts of a message while the rest is regex-escaped."""
 _TIME = re.compile(
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d[.\d]*|\b\d\d:\d\d:\d\d[.\d]*"
     r"|(?<=[\s:=])1[6-9]\d{8}(\d{3})?(\.\d+)?\b"  # seconds or milliseconds since 1970
 )
-"""An undo cannot restore the time of the last change."""
+"""Timestamps are ignored, because an undo cannot restore modification times."""
 
 
 def readings_for(arguments: dict[str, Any], tools: Mapping[str, ListedTool]) -> list[ToolRequest]:
-    """The calls of reading tools that can be made from the arguments of a call. The most specific ones come first.
+    """Return the read requests that can be built from a call's arguments, most specific first.
 
-    If a reading tool lacks only the name of a thing, each text among the arguments is tried as that name.
+    If a read tool is missing only an identifier, each string argument is tried in its place.
     """
     without_content = {name: value for name, value in arguments.items() if name not in BODIES}
     texts = [value for value in without_content.values() if isinstance(value, str)]
@@ -55,7 +59,6 @@ def readings_for(arguments: dict[str, Any], tools: Mapping[str, ListedTool]) -> 
 
 
 async def answer_to(session: Session, request: ToolRequest) -> ServerAnswer:
-    """Call a tool. Raises EpochfenceError if it does not answer."""
     try:
         async with timeout(_ANSWER_S):
             return await call_to_the_end(session, *request)
@@ -64,12 +67,11 @@ async def answer_to(session: Session, request: ToolRequest) -> ServerAnswer:
 
 
 def words_in(answer: ServerAnswer) -> str:
-    """The text of an answer, or of its error."""
     return error_of(answer) or text_of(answer.result)
 
 
 async def read_state(session: Session, readings: list[ToolRequest]) -> ServerState:
-    """The answers of the readings, without times. Binary parts are left out, because they may hold times."""
+    """Take a snapshot. Timestamps are blanked out, and binary parts are omitted because they may contain some."""
     state = {}
     for reading in readings:
         answer = await answer_to(session, reading)
@@ -81,7 +83,7 @@ async def read_state(session: Session, readings: list[ToolRequest]) -> ServerSta
 
 
 async def steady(session: Session, readings: list[ToolRequest]) -> tuple[list[ToolRequest], ServerState]:
-    """The readings that give the same answer twice, and their answers. The others can prove nothing."""
+    """Read twice, and return only the requests with a reproducible response, along with their snapshot."""
     first = await read_state(session, readings)
     second = await read_state(session, readings)
     kept = [reading for reading in readings if first[_label(reading)] == second[_label(reading)]]
@@ -89,12 +91,11 @@ async def steady(session: Session, readings: list[ToolRequest]) -> tuple[list[To
 
 
 def _label(reading: ToolRequest) -> str:
-    """The key of a reading in a `ServerState`: its tool and its arguments."""
     return f"{reading.tool} {json.dumps(reading.arguments, ensure_ascii=False)}"
 
 
 def difference(before: ServerState, after: ServerState) -> str | None:
-    """The first reading whose answer has changed, with both answers. None if all are equal."""
+    """Describe the first response that changed, or return None if the snapshots are equal."""
     for label, text in before.items():
         if after[label] != text:
             return f"{label} gave {text[:_SHOWN_CHARACTERS]!r} before, and gives {after[label][:_SHOWN_CHARACTERS]!r}"
@@ -102,53 +103,46 @@ def difference(before: ServerState, after: ServerState) -> str | None:
 
 
 def is_named_in(state: ServerState, arguments: dict[str, Any]) -> bool:
-    """Whether the arguments are all texts, and the readings without arguments show each of them."""
+    """Whether every argument is a string that appears in a listing, meaning a read without arguments."""
     listed = " ".join(text for label, text in state.items() if label.endswith(" {}"))
     values = single_values(arguments)
     return bool(values) and all(isinstance(value, str) and has_word(listed, value) for value in values)
 
 
 def single_values(whole: Any) -> list[Any]:
-    """The texts, numbers and switches in a JSON value, at any depth."""
     return [part for part in parts_of(whole) if not isinstance(part, dict | list)]
 
 
 def names_an_old_thing(value: Any, given: list[Any], before: ServerState, after: ServerState) -> bool:
-    """Whether a value in a call's answer names a thing that was there before. `given`: the values of its arguments.
-
-    A value that the call was given may only say where, as the name of a list does. A number stands in many readings by
-    chance, but the number of a new thing stands there more often after the call.
-    """
+    """Whether a value from a call's result identifies an object that existed before the call."""
     word = str(value)
     times_before = _count_word(" ".join(before.values()), word)
     if not value or not times_before:
         return False
     if after == before:
         return True
+    # An echoed argument may just name the container, such as the list that an item was added to.
     if value in given or isinstance(value, bool):
         return False
+    # Numbers often match by coincidence, but a new object's id occurs more often after the call.
     if word.isdigit():
         return _count_word(" ".join(after.values()), word) == times_before
     return isinstance(value, str)
 
 
 def _count_word(text: str, word: str) -> int:
-    """How often `word` stands in the text, and not only as a part of a longer name."""
+    """Count the occurrences of `word` that are not part of a longer identifier."""
     return len(re.findall(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", text))
 
 
 def has_word(text: str, word: str) -> bool:
-    """Whether `word` stands in the text, and not only as a part of a longer name."""
     return _count_word(text, word) > 0
 
 
-# ---- the server's wording -------------------------------------------------------------------------------------------
-
-
 def pattern_for_success(text: str, arguments: dict[str, Any]) -> str:
-    """A pattern for this answer of a success, and for the answers of successes with other arguments.
+    """Generalize a success response into a regex that also matches successes with other arguments.
 
-    Of a JSON object it keeps the names, the switches and the status. Of a sentence it keeps the words without digits.
+    For a JSON object, it requires the same keys, booleans and status. For prose, it requires the words without digits.
     """
     try:
         fields = json.loads(text)
@@ -168,7 +162,7 @@ def pattern_for_success(text: str, arguments: dict[str, Any]) -> str:
 
 
 def _pattern_for_sentence(text: str, arguments: dict[str, Any]) -> str:
-    """A pattern for the first line of a text. The call's arguments and all words with digits may differ."""
+    """Build a regex for the first line, with wildcards for argument values and for words that contain digits."""
     values = {value for value in single_values(arguments) if isinstance(value, str) and value}
     for value in sorted(values, key=len, reverse=True):
         text = re.sub(rf"(?<![^\W_]){re.escape(value)}(?![^\W_])", _ANY_TEXT, text)
@@ -178,17 +172,16 @@ def _pattern_for_sentence(text: str, arguments: dict[str, Any]) -> str:
 
 
 def _blank_out_number(word: re.Match[str]) -> str:
-    """A word with a digit is a count, an id or a place, such as `R16`. Another call gives another one."""
+    """A word with a digit, such as `R16`, is a count, id or position that varies between calls."""
     if any(letter.isdigit() for letter in word[0]):
         return _ANY_WORD
     return word[0]
 
 
 def place_of_value(value: Any, result: dict[str, Any], arguments: dict[str, Any]) -> Any:
-    """The template that takes `value` out of `result`, an answer of the tool `before`. None if none does.
+    """Return a template that extracts `value` from the `before` tool's result, or None.
 
-    It tries the whole text, each field of the answer, and a pattern for the words around the value. `arguments` are
-    those of the reading.
+    Try the full text, then each JSON field, then a regex for the surrounding text. `arguments` are the read request's.
     """
     text = text_of(result)
     templates: list[Any] = ["$.before.text"]
@@ -202,7 +195,7 @@ def place_of_value(value: Any, result: dict[str, Any], arguments: dict[str, Any]
 
 
 def _paths_in_object(value: Any, path: str) -> Iterator[str]:
-    """The path of a value, and the paths of all fields in it at any depth. Lists are not entered."""
+    """Yield `path` and the paths of all nested fields, without descending into lists."""
     yield path
     if isinstance(value, dict):
         for name in filter(lambda name: name and "'" not in name, value):

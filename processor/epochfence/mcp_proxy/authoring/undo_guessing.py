@@ -1,6 +1,13 @@
-"""Judges by names, schemas and annotations how a tool could be undone.
+"""Guesses a tool's undo from tool names, schemas and annotations, without calling anything.
 
-The result is a guess. No tool is called.
+`guess_undo` tries three strategies in order:
+
+1. An opposite tool: `delete_issue` undoes `create_issue`.
+2. Moving back: `move_file` with source and destination swapped.
+3. Writing back: `write_file` with the content that `read_file` returned before the call.
+
+The undo's arguments are a *template* of JSON paths, such as `{"issue_id": "$.result.json.id"}`. `mcp check` suggests
+the guess, and `mcp probe` tests it.
 """
 
 import re
@@ -53,7 +60,7 @@ _UNDOES: Final = {
 _REPLACES: Final = frozenset(["put", "replace", "save", "set", "store", "update", "write"])
 _EXPIRY: Final = frozenset(["expiration", "expire", "expireat", "expiry", "pexpire", "ttl"])
 _WRAPPERS: Final = frozenset(["created", "data", "item", "new", "record", "response", "result"])
-"""Names of the objects that only wrap the values of an answer."""
+"""Objects that merely wrap a result's values, as in `{"data": {"id": 7}}`."""
 _MOVES: Final = frozenset(["move", "rename"])
 _THERE_AND_BACK: Final = (
     ("source", "destination"),
@@ -69,10 +76,11 @@ _THERE_AND_BACK: Final = (
 
 
 class UndoGuess(NamedTuple):
-    """A possible undo, with the keys of the config.
+    """A possible undo. The field names appear in the JSON output of `mcp check`.
 
-    - `arguments`: None if they need the tool's answer, and its form is not known.
-    - `remove`: the tool and the arguments that undo a write if `before` has found no old value.
+    - `arguments`: None if they depend on a result whose shape is unknown.
+    - `before`: the tool that reads the old state.
+    - `remove`: the tool and arguments that undo a write if there was no old value.
     """
 
     tool: str
@@ -83,11 +91,10 @@ class UndoGuess(NamedTuple):
 
     @property
     def is_from_answer(self) -> bool:
-        """Whether the call's own answer names the things to remove."""
         return uses(self.arguments, "result")
 
     def as_table(self) -> dict[str, Any]:
-        """The keys for the config. `probe` adds those that only a trial can show."""
+        """Return the guess as config keys. `mcp probe` adds those that can only be learned from real calls."""
         reading = {"before": self.before, "before_arguments": dict(self.before_arguments)} if self.before else {}
         undo = {"undo": self.tool, "undo_arguments": self.arguments}
         if self.is_from_answer:
@@ -101,12 +108,11 @@ class UndoGuess(NamedTuple):
 
 
 def undo_of(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    """The best undo for a tool, or None if the names show none."""
     return _by_its_opposite(tool, tools) or _by_moving_back(tool, tools) or _by_writing_back(tool, tools)
 
 
 def expiry_in(tools: Mapping[str, ListedTool]) -> str | None:
-    """The name of a tool or a parameter that shows that this server's values can expire. None if there is none."""
+    """Return a tool or parameter name, such as `ttl`, that suggests that the server's values can expire."""
     for tool in tools.values():
         for name in (tool.name, *tool.parameters):
             if _EXPIRY.intersection(words_of(name)):
@@ -114,14 +120,11 @@ def expiry_in(tools: Mapping[str, ListedTool]) -> str | None:
     return None
 
 
-# ---- by another tool ------------------------------------------------------------------------------------------------
+# ---- undo with an opposite tool --------------------------------------------------------------------------------------
 
 
 def _by_its_opposite(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    """An undo by a tool with the opposite verb, such as `delete_issue` for `create_issue`.
-
-    If the undo's arguments may be in an answer whose form is not known, the guess has no arguments.
-    """
+    """Find a tool with the opposite verb and the same subject, preferring one whose arguments can be derived."""
     without_arguments = None
     for verb in tool.words:
         for opposite in _UNDOES.get(verb, "").split():
@@ -136,7 +139,7 @@ def _by_its_opposite(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
 
 
 def _if_it_was_not_there(undo: UndoGuess, tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess:
-    """Add a reading to an undo from arguments, so that it does not remove a thing that was there before."""
+    """Add a `before` read to an undo built from arguments, so that it never removes a pre-existing object."""
     reader = _reader_of(set(tools[undo.tool].required), set(), tools) if not undo.is_from_answer else None
     if reader is None:
         return undo
@@ -145,9 +148,9 @@ def _if_it_was_not_there(undo: UndoGuess, tool: ListedTool, tools: Mapping[str, 
 
 
 def _reader_of(names: set[str], things: set[str], tools: Mapping[str, ListedTool]) -> ListedTool | None:
-    """The reading tool that takes the parameters `names`, and has the words `things` in its name. None if none fits.
+    """Find a read-only tool that accepts `parameters` and has `subject_words` in its name.
 
-    Of several, a tool that gives text comes first, and then the one with the shortest name.
+    Prefer names that contain "text", then the shortest name.
     """
     readers = [
         tool for tool in tools.values() if tool.is_safe_to_call and _takes(tool, names) and things <= set(tool.words)
@@ -163,13 +166,12 @@ def _takes(tool: ListedTool, names: set[str]) -> bool:
 
 
 def _passed(tool: ListedTool, other: ListedTool) -> dict[str, Any]:
-    """The template that passes a call of `tool` on to `other`: the parameters that both have, as paths."""
+    """Build a template that forwards the parameters that both tools share from `tool` to `other`."""
     names = [name for name in other.required if name in tool.parameters]
     return {name: _in_arguments(name, tool) for name in names} | _options(tool, other)
 
 
 def _options(tool: ListedTool, other: ListedTool) -> dict[str, Any]:
-    """The part of a template that passes the optional parameters of both tools on, each as an optional path."""
     return {name: step("$.arguments", name) + "?" for name in tool.options_shared_with(other)}
 
 
@@ -181,10 +183,7 @@ def _same_thing(tool: ListedTool, verb: str, other: ListedTool, opposite: str) -
 
 
 def _arguments_for(undo: ListedTool, tool: ListedTool) -> dict[str, Any] | None:
-    """The template of the arguments with which `undo` undoes `tool`. None if a required value has no source.
-
-    A value comes from the tool's answer if possible, and otherwise from its arguments.
-    """
+    """Map each undo parameter to the call's result or, failing that, its arguments. None if one has no source."""
     template: dict[str, Any] = {}
     for name in undo.required:
         value = _in_answer(name, undo.parameters[name], tool)
@@ -197,9 +196,9 @@ def _arguments_for(undo: ListedTool, tool: ListedTool) -> dict[str, Any] | None:
 
 
 def _repeats_an_argument(name: str, value: Any, tool: ListedTool) -> bool:
-    """Whether `value`, the path in the answer for the undo's parameter `name`, only repeats an argument of the call.
+    """Whether `value`, the result path chosen for undo parameter `name`, merely echoes an argument.
 
-    Such a value does not show that the thing is new. A list may show it, because it has the items that were added.
+    An echo does not prove that the object is new. Lists are exempt, since they may hold only the items that were added.
     """
     return _echoed(value, tool) is not None or (
         name in tool.parameters and tool.parameters[name].get("type") != "array"
@@ -207,7 +206,7 @@ def _repeats_an_argument(name: str, value: Any, tool: ListedTool) -> bool:
 
 
 def _echoed(value: Any, tool: ListedTool) -> Any:
-    """The path of the argument that has the same name as the path `value` in the answer. None if there is none."""
+    """Return the path of the argument that has the same name as the result field at path `value`, or None."""
     if isinstance(value, list):
         if argument := _echoed(value[0], tool):
             return [argument]
@@ -219,23 +218,22 @@ def _echoed(value: Any, tool: ListedTool) -> Any:
 
 
 def _as_new_name(name: str, tool: ListedTool) -> str | None:
-    """The path of the argument that names a new thing, if the undo's parameter `name` is about that thing.
+    """Return the path of the argument that names the new object, if undo parameter `name` refers to that object.
 
-    For example, `delete_sheet` takes as `sheet` what `create_sheet` takes as `name` or `new_name`.
+    For example, the `sheet` of `delete_sheet` is the `name` or `new_name` of `create_sheet`.
     """
     named = [parameter for parameter in tool.required if words_of(parameter) in (["name"], ["new", "name"])]
     return step("$.arguments", named[0]) if named and set(words_of(name)) - {"name"} <= set(tool.words) else None
 
 
 def _in_arguments(name: str, tool: ListedTool) -> str | None:
-    """The path `$.arguments.NAME`, or None if the tool has no such parameter."""
     return None if name not in tool.parameters else step("$.arguments", name)
 
 
 def _in_answer(name: str, wanted: Schema, tool: ListedTool) -> Any:
-    """The template that takes the undo's parameter `name` out of the tool's answer. None if no value fits.
+    """Return a template that extracts undo parameter `name` from the tool's result, or None.
 
-    `wanted` is the parameter's schema. The field whose name fits best wins, and of equal ones the outermost.
+    The field with the closest name wins. Ties go to the least nested field.
     """
     described = list(_fields_in(tool.gives or {}, "$.result.structuredContent"))
     fields = [field for field in described + _observed_fields(tool) if not _is_about_another_thing(field, name, tool)]
@@ -264,7 +262,7 @@ def _in_answer(name: str, wanted: Schema, tool: ListedTool) -> Any:
 
 
 class _Candidate(NamedTuple):
-    """A template for a parameter of an undo. `fit` is one of the three numbers below, and the highest is the best."""
+    """A possible source for an undo parameter. The highest score wins."""
 
     fit: int
     template: Any
@@ -276,18 +274,15 @@ _RESHAPED: Final = 1
 
 
 def _is_about_another_thing(field: "AnswerField", wanted: str, tool: ListedTool) -> bool:
-    """Whether a field lies in an object that neither the tool's name nor the undo's parameter `wanted` mentions.
-
-    An example is `author.id` in the answer of `create_comment`.
-    """
+    """Whether the field belongs to a different object, such as `author.id` in the result of `create_comment`."""
     around = set(words_of(field.around)) - _WRAPPERS
     return bool(around) and around.isdisjoint([*tool.words, *words_of(wanted)])
 
 
 def _each(wanted: Schema, list_field: "AnswerField") -> dict[str, Any] | None:
-    """An `$each` template that renames the fields of a list's items to those of the schema `wanted`.
+    """Build an `$each` template that renames the fields of a list's items to match `item_schema`.
 
-    None if a field is missing, or if the items need no renaming.
+    Return None if a field is missing, or if no renaming is needed.
     """
     fields = properties_of(wanted)
     template: dict[str, str] = {}
@@ -305,8 +300,6 @@ def _each(wanted: Schema, list_field: "AnswerField") -> dict[str, Any] | None:
 
 
 class AnswerField(NamedTuple):
-    """A value in an answer. `around`: the name of the object that contains it."""
-
     path: str
     name: str
     around: str
@@ -315,7 +308,6 @@ class AnswerField(NamedTuple):
 
 
 def _fields_in(schema: Schema, path: str, around: str = "") -> Iterator[AnswerField]:
-    """All fields that the schema of an answer describes, at any depth. `path` leads to the schema's object."""
     for name, value in properties_of(schema).items():
         here = step(path, name)
         if value.get("type") == "array":
@@ -328,31 +320,31 @@ def _fields_in(schema: Schema, path: str, around: str = "") -> Iterator[AnswerFi
 
 
 def _observed_fields(tool: ListedTool) -> list[AnswerField]:
-    """The values in the observed answers."""
+    """Return the result fields recorded by `serve --observe`."""
     return [AnswerField(path, *_last_names(path), False) for path in tool.seen.answers if path.startswith("$.result.")]
 
 
 def _last_names(path: str) -> tuple[str, str]:
-    """The name of the value at a path, and of the object around it. That is empty at the top of the answer."""
+    """Return ("id", "issue") for `$.result.json.issue.id`. The parent of a top-level field is ""."""
     names = re.findall(r"[\w-]+", path.replace("[*]", ""))
     if len(names) > 3:  # the first two are `result`, and `json` or `structuredContent`
         return names[-1], names[-2]
     return names[-1], ""
 
 
-# ---- by itself ------------------------------------------------------------------------------------------------------
+# ---- undo with the same tool -----------------------------------------------------------------------------------------
 
 
 def from_and_to(tool: ListedTool) -> tuple[str, str] | None:
-    """The parameters for the old place and the new place of a thing. None if the tool has no such pair."""
+    """Return the names of the source and destination parameters, or None."""
     pairs = [*_THERE_AND_BACK, *((word, "new_name") for word in tool.words)]
     return next((pair for pair in pairs if set(pair) <= tool.parameters.keys()), None)
 
 
 def _by_moving_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    """An undo of a move or a rename by the same tool, with its two places swapped. None for any other tool.
+    """Undo a move or rename by swapping source and destination.
 
-    A move may overwrite its destination. So the destination is read first, if a tool can read it.
+    A move may overwrite its destination, so that is read first if a suitable tool exists.
     """
     pair = from_and_to(tool)
     if pair is None or not _MOVES.intersection(tool.words):
@@ -368,7 +360,7 @@ def _by_moving_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGu
 
 
 def _by_writing_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    """An undo that writes the old value back, for a tool that replaces a whole value. None if no tool reads it."""
+    """Undo an overwrite by restoring the old value. Requires a tool that can read it."""
     bodies = [name for name in tool.required if name in BODIES]
     names = set(tool.required) - BODIES
     things = set(tool.words) - _REPLACES
@@ -385,6 +377,3 @@ def _by_writing_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
         remove = (removers[0].name, _passed(tool, removers[0]))
     naming = _passed(tool, reader)
     return UndoGuess(tool.name, {**naming, bodies[0]: "$.before.text"}, reader.name, naming, remove)
-
-
-# ---- names ----------------------------------------------------------------------------------------------------------

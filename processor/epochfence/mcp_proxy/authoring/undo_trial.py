@@ -1,8 +1,11 @@
-"""Tries an undo on a real server, and compares the state before the call with the state after the undo.
+"""Tests an undo on a real MCP server for `mcp probe`, by comparing the state before the call and after the undo.
 
-Most undos that do harm are right in the easy case. So the trial has a thing that is new, and a thing that exists: it
-makes the second by calling the tool twice. For a guessed undo it also learns what names and schemas do not show: how
-the server says "there is nothing", and where the old value stands in an answer.
+Most harmful undos work in the simple case: `delete_file` undoes `write_file` only if the file was new. So the trial
+covers both a new object and an existing one, which it gets by calling the tool twice.
+
+The config's `before` tool reads the old state. If its response matches `before_absent`, the object is new and
+`undo_new` removes it. Otherwise `undo` runs, often as a *write-back* of the old value. For a guessed undo, the trial
+also learns the keys that schemas cannot reveal, such as the server's not-found message and the old value's JSON path.
 """
 
 import secrets
@@ -41,17 +44,15 @@ from epochfence.stories.probe_report import ProbeCheck
 from epochfence.text.toml_text import key_lines
 
 _MODES = ("action", "method", "mode", "op", "operation")
-"""Parameters that are switches, even if their schema does not list their values."""
+"""Parameters that select a tool's behavior, even if their schema has no `enum`."""
 _VARIANTS = 4
-"""The largest number of calls that put another item beside the probe's own."""
 
 Arguments = dict[str, Any]
 MakeCall = Callable[[Arguments], Awaitable[ServerAnswer]]
-"""Calls the tool under trial with these arguments."""
 
 
 class _Absence(NamedTuple):
-    """How a server says that a thing does not exist: a pattern, and the values of the answers that it was made from."""
+    """A regex for the server's not-found responses, and the samples that it was derived from."""
 
     pattern: str
     answers: list[Values]
@@ -62,21 +63,19 @@ class WrongUndoError(EpochfenceError):
 
 
 def not_restored(left: str) -> str:
-    """The text for `left`, the difference between the state before a call and after its undo."""
     return f"the undo has NOT RESTORED the state: {left}. Restore it yourself, or use --ignore if this does not matter"
 
 
 class RefusedCallError(EpochfenceError):
-    """The tool has answered with an error."""
+    """The tool under test returned an error."""
 
 
 class Trial:
-    """The trial of the undo of the tool `name`, whose table in the config is `fenced`.
+    """Tests one tool's undo.
 
-    - `guess`: the undo to try if the table has none.
-    - `asked`: the user's own calls that read the state.
-    - `ignored`: reading tools that are not called.
-    - `tell` gets a few words about each step.
+    - `guess`: the undo to test if `config` has none.
+    - `extra_reads`: additional requests that read the state (`--read`).
+    - `ignored_tools`: read tools to skip (`--ignore`).
     """
 
     def __init__(
@@ -99,27 +98,24 @@ class Trial:
         self._asked = asked
         self._tell = tell
         self.slowest_reading_s = 0.0
-        """The longest time that the tool `before` has taken."""
+        """The longest duration of a `before` call."""
         self._configured: Table = fenced.model_dump(exclude_unset=True)
         self.guess = guess
         self.learned: Table = {} if guess is None else guess.as_table()
-        """The keys that the trial adds to the table."""
         self.is_seen = False
-        """Whether a reading has shown the effect. Otherwise the trial has proved nothing."""
+        """Unless a read has shown the effect, the trial proves nothing."""
         self._was_written_back = False
 
     @property
     def fenced(self) -> ToolConfig:
-        """The table as it is tried."""
+        """The config under test. The user's keys override learned ones."""
         return ToolConfig(**(self.learned | self._configured))
 
     def readings_for(self, arguments: Arguments) -> list[ToolRequest]:
-        """The calls that read the state around a call."""
         before = self._before_request(arguments)
         return [*self._asked, *filter(None, [before]), *server_state.readings_for(arguments, self._readers)]
 
     def _before_request(self, arguments: Arguments) -> ToolRequest | None:
-        """The call of the table's tool `before` for a call with these arguments. None if there is none."""
         table = self.learned | self._configured
         before_arguments = fill(table.get("before_arguments", {}), {"arguments": arguments})
         if "before" not in table or before_arguments is MISSING:
@@ -127,7 +123,7 @@ class Trial:
         return ToolRequest(table["before"], before_arguments)
 
     async def run(self, arguments: Arguments, call: MakeCall) -> None:
-        """Try the undo. `call` makes the call with the user's own arguments.
+        """Test the undo. `make_call` sends the main call, with the user's arguments.
 
         Raises UsageError before anything has changed, and EpochfenceError if the undo is wrong.
         """
@@ -139,6 +135,7 @@ class Trial:
         if self.fenced.undo_new and not was_absent(self.fenced, values):
             await self._try_another_name(arguments)
         await self._try(arguments, call)
+        # Keep only as much of a guess as was actually tested.
         if self.guess is not None and uses(self.guess.arguments, "before") and not self._was_written_back:
             self._forget("undo", "undo_arguments")
         if self.guess is not None and "undo" in self.learned:
@@ -147,7 +144,7 @@ class Trial:
             self.learned["undo_only_if"] = switches
 
     def _leave_out_a_lossy_write_back(self, guess: UndoGuess) -> None:
-        """A write-back that loses a part of the state is no undo. Raises UsageError if no other undo is left."""
+        """Discard a write-back that would lose state, such as an expiry. Raises UsageError if no undo remains."""
         if not is_write_back(self._name, guess.tool, guess.arguments):
             return
         lost = lost_by_write_back(self._tools[self._name], guess.arguments or {}, self._tools)
@@ -160,20 +157,20 @@ class Trial:
         self._forget("undo", "undo_arguments")
 
     def _learn_undo_covers(self, arguments: Arguments) -> None:
-        """Limit the undo to the arguments that the probe has tried, and to those that the undo gets."""
+        """Restrict the undo to calls whose arguments were all tested or are forwarded to it."""
         tried = {name for name, value in arguments.items() if value is not None and value is not False}
         tried |= {steps_of(path)[1] for path in paths_in(self.fenced.undo_arguments) if uses(path, "arguments")}
         parameters = self._tools[self._name].parameters
         if not tried.issuperset(parameters):
             self.learned["undo_covers"] = [name for name in parameters if name in tried]
 
-    # ---- before any change ------------------------------------------------------------------------------------------
+    # ---- preparation and safety checks -------------------------------------------------------------------------------
 
     async def _absence(self, arguments: Arguments) -> _Absence | None:
-        """Find out how the tool `before` answers about things that cannot exist. None if that does not show.
+        """Learn how the `before` tool reports a nonexistent object. Return None if that is inconclusive.
 
-        Each name is made up in turn, because a missing file and a missing sheet in a file have their own words. A
-        pattern counts only if two made-up names give the same one.
+        Each argument is randomized in turn, because a missing file and a missing sheet produce different messages. A
+        pattern is accepted only if two random names both produce it.
         """
         reading = self._before_request(arguments)
         if reading is None:
@@ -189,9 +186,9 @@ class Trial:
         return _Absence("|".join(answers_by_pattern), list(answers_by_pattern.values()))
 
     async def _read_made_up(self, reading: ToolRequest, name: str) -> _Absence | None:
-        """Make a reading with a made-up value for the argument `name`. None if its answer is no notice of absence.
+        """Read with a random value for argument `name`. Return None unless the response can mean "not found".
 
-        An error may have any cause, so it counts only if it reads like "not found" to an operator.
+        Errors have many causes, so one is accepted only if its text resembles a not-found message.
         """
         made_up = with_another_name(reading.arguments, [name])
         if made_up is None:
@@ -199,7 +196,8 @@ class Trial:
         answer = await answer_to(self._session, ToolRequest(reading.tool, made_up))
         text = words_in(answer)
         if error_of(answer) is not None:
-            text = text.partition(". ")[0]  # the next sentence often lists the things that exist
+            # The next sentence often lists the existing objects, and so varies.
+            text = text.partition(". ")[0]
         is_error = error_of(answer) is not None or text.lower().startswith("error")
         if not text.strip() or (is_error and not says_nothing_is_there(text)):
             return None
@@ -208,7 +206,7 @@ class Trial:
     async def _require_no_notice_as_value(self, arguments: Arguments) -> None:
         """Raise WrongUndoError if the undo would write the server's "not found" back as the old value.
 
-        No later reading would show this fault, because a stored "not found" reads like the real one.
+        Comparing states cannot catch this, because a stored "not found" looks the same as a real one.
         """
         if not uses(self.fenced.undo_arguments, "before"):
             return
@@ -225,13 +223,12 @@ class Trial:
                 )
 
     def _has_an_undo(self, values: Values) -> bool:
-        """Whether the fence would send an undo for a call with these values, and would not escalate."""
         with suppress(NeedsPersonError):
             return undo_request(self.fenced, values) is not None
         return False
 
     async def _learn_absence(self, guess: UndoGuess, arguments: Arguments) -> None:
-        """Learn `before_absent` for a guessed undo. If the server does not show it, drop the keys that need it.
+        """Learn `before_absent` for a guessed undo or, failing that, drop the keys that depend on it.
 
         Raises UsageError if the guess is unsafe without it.
         """
@@ -245,11 +242,10 @@ class Trial:
             self.learned = guess._replace(before=None).as_table()
 
     def _forget(self, *keys: str) -> None:
-        """Remove these keys from those that the trial adds to the table."""
         self.learned = {key: value for key, value in self.learned.items() if key not in keys}
 
     async def _values_for_undo(self, arguments: Arguments) -> Values:
-        """The values that an undo knows before the call. Raises UsageError if the probe could not undo the call."""
+        """Return the arguments and old state. Raises UsageError if they would not suffice to undo the call."""
         table = self.fenced
         advice = "so the probe could not undo this call. It changed nothing"
         values = await self._values_before(arguments)
@@ -267,14 +263,13 @@ class Trial:
         return values
 
     async def _values_before(self, arguments: Arguments) -> Values:
-        """Ask the tool `before`, and note its time."""
         began_s = time.monotonic()
         values = await values_before(self._session, self.fenced, arguments)
         self.slowest_reading_s = max(self.slowest_reading_s, time.monotonic() - began_s)
         return values
 
     def _require_only_new_things(self, values: Values, before: ServerState, after: ServerState) -> None:
-        """Raise WrongUndoError before an undo from the answer removes a thing that was there before the call."""
+        """Raise WrongUndoError if an undo built from the result would remove a pre-existing object."""
         paths = [path for path in paths_in(self.fenced.undo_arguments) if uses(path, "result")]
         if not paths or not self._has_an_undo(values):
             return
@@ -292,7 +287,7 @@ class Trial:
                 )
 
     def _require_a_safe_start(self, state: ServerState, values: Values) -> None:
-        """Raise before the first call if no reading could judge a guess, or if the undo would remove an old thing."""
+        """Raise if no read can verify a guess, or if the undo would remove a pre-existing object."""
         if self.guess is not None and not state:
             raise EpochfenceError(
                 f"no tool is known that reads what {self._name} changes, so the probe has proved nothing. "
@@ -308,19 +303,16 @@ class Trial:
 
     @property
     def _is_from_arguments(self) -> bool:
-        """Whether the undo is made from the call's arguments alone, without a reading and without the answer."""
         return self.fenced.before is None and not uses(self.fenced.undo_arguments, "result")
 
-    # ---- the scenarios
-    # -------------------------------------------------------------------------------------------------
+    # ---- scenarios ---------------------------------------------------------------------------------------------------
 
     async def _call(self, arguments: Arguments) -> ServerAnswer:
-        """Call the tool under trial at once, without a delay."""
         self._recorder.results.calls += 1
         return await answer_to(self._session, ToolRequest(self._name, arguments))
 
     async def _try_another_name(self, arguments: Arguments) -> None:
-        """The user's thing exists. Try a new one first, where a wrong undo destroys nothing."""
+        """Test with a random name first, so that a wrong undo cannot damage the user's existing object."""
         names = [steps_of(path)[1] for path in paths_in(self.fenced.before_arguments) if steps_of(path)[1:]]
         other = with_another_name(arguments, names)
         with suppress(RefusedCallError, UsageError):
@@ -332,7 +324,7 @@ class Trial:
         self._forget("undo_new", "undo_new_arguments")
 
     async def _try(self, arguments: Arguments, call: MakeCall) -> None:
-        """Call the tool, call it again on the thing that exists then, and undo both calls."""
+        """Call the tool, call it again now that the object exists, and undo both calls."""
         values = await self._values_for_undo(arguments)
         state_readings, state_before = await server_state.steady(self._session, self.readings_for(arguments))
         self._require_a_safe_start(state_before, values)
@@ -363,19 +355,21 @@ class Trial:
                 with self._recorder.checking(ProbeCheck.UNDO_SPARES_EQUAL_CALL):
                     await self._try_beside(arguments, values, state_readings, state_after)
         finally:
+            # Skip the cleanup only if the effect was visible and another undo has already removed it.
             if state_after == state_before or await read_state(self._session, state_readings) != state_before:
                 await self._clean_up(values, state_readings, state_before)
 
     async def _try_beside(
         self, arguments: Arguments, values: Values, state_readings: list[ToolRequest], state: ServerState
     ) -> None:
-        """The probe's own thing exists now. Make the further calls whose undos could harm it."""
+        """Check that undoing further calls leaves the first call's object intact."""
         self._tell("tries a thing that exists")
         other_content = _with_other_content(arguments)
         await self._try_again(other_content, state_readings, state)
         if not uses(self.fenced.undo_arguments, "result"):
             return
-        if other_content != arguments:  # a server may answer an equal call with the thing that it has already
+        # For an identical call, a server may return the existing object, which the undo would then delete.
+        if other_content != arguments:
             await self._try_again(arguments, state_readings, state)
         lists = [fill(path, values) for path in paths_in(self.fenced.undo_arguments) if uses(path, "result")]
         if not any(isinstance(value, list) for value in lists):
@@ -388,7 +382,7 @@ class Trial:
             raise EpochfenceError(f"{self._name} takes no other item, so the probe has proved nothing about its list")
 
     async def _try_again(self, arguments: Arguments, state_readings: list[ToolRequest], state: ServerState) -> bool:
-        """Make a call and undo it. Returns whether it succeeded. Raises WrongUndoError unless `state` is back."""
+        """Return whether the call succeeded and was undone. Raises WrongUndoError if the state is not restored."""
         values = await self._values_before(arguments)
         answer = await self._call(arguments)
         if error_of(answer) is None:
@@ -409,9 +403,9 @@ class Trial:
         return error_of(answer) is None
 
     async def _clean_up(self, values: Values, state_readings: list[ToolRequest], state: ServerState) -> None:
-        """Undo the probe's own call. Raises WrongUndoError unless the readings show `state` again.
+        """Undo the first call. Raises WrongUndoError unless `expected_state` is restored.
 
-        For a guess it also learns `absent`: the error of an undo that finds nothing.
+        For a guess, also learn `absent`: the error that the undo returns when there is nothing to remove.
         """
         self._tell("cleans up")
         try:
@@ -419,7 +413,7 @@ class Trial:
         except NeedsPersonError as error:
             raise WrongUndoError(f"{error}. Undo this call of {self._name} yourself") from None
         if self.guess is not None and self.fenced.undo_new and was_absent(self.fenced, values):
-            # A call without an answer is undone twice, so the second undo finds nothing.
+            # The fence undoes a call without a result twice, so it must recognize the second undo's error.
             again = self._undo_request(values)
             failure = failure_of_undo(self.fenced, await answer_to(self._session, again))
             if failure and says_nothing_is_there(failure):
@@ -428,11 +422,11 @@ class Trial:
             raise WrongUndoError(not_restored(remains))
 
     def _undo_request(self, values: Values) -> ToolRequest:
-        """The request that undoes a call with these values. It is empty if the call has made nothing."""
+        """Return the undo request, or an empty placeholder if the call created nothing."""
         return undo_request(self.fenced, values) or ToolRequest("", {})
 
     async def _undo(self, values: Values) -> None:
-        """Send the undo of a call with these values, if it needs one. Raises NeedsPersonError and WrongUndoError."""
+        """Send the undo, if one is needed. Raises NeedsPersonError or WrongUndoError."""
         request = undo_request(self.fenced, values)
         if request is not None:
             if (failure := failure_of_undo(self.fenced, await answer_to(self._session, request))) is not None:
@@ -440,9 +434,10 @@ class Trial:
             self._was_written_back = self._was_written_back or not was_absent(self.fenced, values)
 
     async def _find_old_value(self, arguments: Arguments, values: Values) -> None:
-        """Read the value that was just written. The undo must take this very value out of the answer.
+        """Read back the value just written, and check that the write-back's template extracts exactly that value.
 
-        Otherwise it would store the server's words around the value too. Raises WrongUndoError.
+        Otherwise the undo would also store surrounding text, such as "Value: ". A guessed template is corrected, and a
+        configured one raises WrongUndoError.
         """
         reading = self._before_request(arguments)
         template = dict(self.fenced.undo_arguments)
@@ -457,7 +452,8 @@ class Trial:
             if source is not None and self.guess is not None:
                 self.learned["undo_arguments"] = template | {name: source}
             elif source is not None:
-                self._configured["undo_arguments"] = template | {name: source}  # for the cleaning up
+                # Correct it anyway, so that the cleanup restores the right value.
+                self._configured["undo_arguments"] = template | {name: source}
                 line = key_lines({"undo_arguments": template | {name: source}})[0]
                 raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
             elif self.guess is not None and was_absent(self.fenced, values):
@@ -465,7 +461,7 @@ class Trial:
 
 
 def _with_other_content(arguments: Arguments) -> Arguments:
-    """The same arguments with a longer content. It gets characters that some servers escape in their answers."""
+    """Extend non-JSON content arguments with characters that some servers escape in their responses."""
     return {
         name: f'{value}\n"é" \\ 2' if name in BODIES and isinstance(value, str) and value[:1] not in "{[" else value
         for name, value in arguments.items()
@@ -473,7 +469,7 @@ def _with_other_content(arguments: Arguments) -> Arguments:
 
 
 def _with_one_other_text(value: Any) -> Iterator[Any]:
-    """Copies of a JSON value. In each copy, one of its texts has another ending."""
+    """Yield copies of a JSON value, each with a random suffix on one string. Lists keep only their first item."""
     if isinstance(value, str):
         yield f"{value}probe{secrets.token_hex(3)}"
     elif isinstance(value, list) and value:
@@ -486,10 +482,10 @@ def _with_one_other_text(value: Any) -> Iterator[Any]:
 
 
 def _switches_of(tool: ListedTool, arguments: Arguments, table: ToolConfig) -> dict[str, Any]:
-    """The value of `undo_only_if`: each switch of the tool, with the value that it had in the probe.
+    """Pin each boolean or enum parameter to the value that was tested.
 
-    A switch, such as `mode` or `overwrite`, changes what a tool does. So a proof holds only for that value, unless the
-    undo gets the switch too.
+    Parameters such as `mode` or `overwrite` change what a tool does, so the proof holds only for that value, unless the
+    parameter is forwarded to the undo.
     """
     passed = {steps_of(path)[1:2] for path in paths_in(table.templates) if uses(path, "arguments")}
     switches = {}

@@ -1,10 +1,14 @@
-"""The key of a call within an account.
+"""Scopes a deduplication key, such as an order id, to the client's account.
 
-A new token looks like a new account, and the key would run twice. So the ledger `accounts/<call_id>` lists the accounts
-that have used a key. If another account's call with the key stands, the new call is
+Accounts are derived from credentials, so a rotated token looks like a new account, and the same key could run twice. To
+detect this, the ledger `accounts/<call_id>` (an append-only list in the log) records each account that used the key. If
+another account's call may still be in effect:
 
-1. refused, if the two accounts differ only in a token, the arguments are equal, and the other token is out of use
-2. run otherwise, with a warning for an operator.
+1. The new call is rejected if the accounts differ only in their token, the arguments are equal, and the other token is
+   no longer in use.
+2. Otherwise it runs, with a warning if either the accounts or the arguments could be the same.
+
+In a ledger entry, `lasting` is the account's digest without its tokens, and `by` is the config's `account` setting.
 """
 
 import asyncio
@@ -25,23 +29,20 @@ from epochfence.mcp_proxy.transport.tool_hints import Schema, properties_of
 from epochfence.protocol.events import ToolCall
 
 _ACCOUNTS = 16
-"""The number of a key's newest accounts that are looked at."""
 _KEEP_MS = 24 * 3600 * 1000
 
 
 class PerhapsRepeatedError(EpochfenceError):
-    """It is not known whether an earlier call with the same key was made in this account. No tool has started."""
+    """An earlier call with the same key may belong to this account, so the tool was not started."""
 
 
 class AccountKey(Key):
-    """The key of a call within one account. It refuses a call that may repeat the same key under a new token.
+    """A call identity made from a tool, a key and an account. Without an account, the call ids match those of 0.2.0.
 
-    Without an account, the call_ids are the same as in version 0.2.0.
-
-    - `body`: the call's arguments in the log.
-    - `read_body` reads the arguments of another call from their bytes in the log.
-    - `is_in_use` says whether a client of an account is still connected with a token that works.
-    - `schema`: that of the tool's arguments. It is empty if the client has not listed the tools.
+    - `body`: this call's arguments and metadata, as stored in the log.
+    - `read_body`: decodes the stored body of another call.
+    - `is_account_active`: checks whether an account still has a connected client with a valid token.
+    - `schema`: the tool's input schema, or empty if the client has not listed the tools.
     """
 
     def __init__(
@@ -73,15 +74,14 @@ class AccountKey(Key):
         )
 
     def _call_id(self, account: str, number: int) -> str:
-        """The call_id of a run of this key in an account. An empty `account` gives that of version 0.2.0."""
         return call_ids.for_business_key(self._tool, self._key, str(number), *([account] if account else []))
 
     def run_id(self, number: int) -> str:
-        """The call_id of this key's run with this number, in the client's account."""
+        """Return the call id of the key's n-th run in this account."""
         return self._call_id(self._account_name, number)
 
     async def choose(self, calls: CallLog) -> None:
-        """Decide in which account the key counts, before the call opens. Raises PerhapsRepeatedError."""
+        """Select the call ids and check other accounts, before the call opens. Raises PerhapsRepeatedError."""
         if self._has_chosen:
             return
         self._has_chosen = True
@@ -92,35 +92,35 @@ class AccountKey(Key):
                     await self._judge(calls, other, state)
 
     async def _keep_released_id(self, calls: CallLog) -> None:
-        """Use the call_ids without an account, if a call of version 0.2.0 has this key and may still have an effect."""
+        """Switch to call ids without an account if a 0.2.0 call with this key may still be in effect."""
         state = await standing_run(calls, partial(self._call_id, "")) if self._account_name else None
         if state is not None and "account" not in read(await _arguments_of(calls, state)):
             self._account_name = ""
             self.first_id = self.run_id(0)
 
     async def _enter(self, calls: CallLog) -> list[dict[str, Any]]:
-        """Enter this account into the key's ledger. Returns the newest entry of each other account."""
+        """Add this account to the key's ledger, and return the latest entry of each other account."""
         name = f"accounts/{self._call_id('', 0)}"
         head = await calls.append(name, self._entry, expect=0, keep_ms=_KEEP_MS)
         if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
             return []
         entries = [entry.fields for entry in await calls.entries(head, max(head.count - _ACCOUNTS, 0))]
         if self._entry in entries:
-            await calls.head(name, keep_ms=_KEEP_MS)  # this only keeps the ledger for longer
+            # Already registered, so only extend the ledger's retention.
+            await calls.head(name, keep_ms=_KEEP_MS)
         else:
             await calls.append(name, self._entry, keep_ms=_KEEP_MS)
         others = {entry["account"]: entry for entry in entries if entry["account"] != self._entry["account"]}
         return list(others.values())
 
     async def _standing(self, calls: CallLog, account: str) -> Standing | None:
-        """The call of an account with this key, if its effect may stand."""
         newest = await newest_run(calls, self._call_id(account, 0))
         state = await standing_run(calls, partial(self._call_id, account), newest)
         return state if state is not None and await calls.has_effect(state.call_id) else None
 
     async def _judge(self, calls: CallLog, other: dict[str, Any], state: Standing) -> None:
-        """Refuse this call or warn of it, by the module's two rules. `other` is the entry of the account of `state`."""
-        # Names that were made by another `account` of the config cannot be compared.
+        """Apply the rules in the module docstring to another account's call."""
+        # Digests computed under different `account` settings are not comparable, so assume that they may match.
         may_be_ours = other["lasting"] == self._entry["lasting"] or other["by"] != self._entry["by"]
         is_equal = self._read_body(await _arguments_of(calls, state)).get("arguments") == self._body["arguments"]
         if may_be_ours and is_equal and not await self._is_in_use(other["account"]):
@@ -132,7 +132,7 @@ class AccountKey(Key):
             )
 
     async def require_same_environment(self, calls: CallLog, state: Standing) -> None:
-        """Raise PerhapsRepeatedError unless the call of this key was certainly made in this account."""
+        """Raise PerhapsRepeatedError unless the earlier call certainly belongs to this account."""
         account = self._session.account
         theirs = read(await _arguments_of(calls, state)).get("environment", account.environment)
         if self._entry["by"] is None and not account.owns(theirs):
@@ -140,7 +140,10 @@ class AccountKey(Key):
 
 
 def differing_arguments(ours: Values, theirs: Values, schema: Schema) -> list[str]:
-    """The parameters with other values. A default counts as given, and a change of the server's tool does not count."""
+    """Return the names of the arguments that differ between two calls.
+
+    An omitted argument equals its default. Parameters that the server has since added or removed are ignored.
+    """
     listed = properties_of(schema)
     defaults = {name: parameter.get("default") for name, parameter in listed.items()}
     added = {name for name in listed if name in (schema.get("required") or ()) and name not in theirs}
@@ -149,7 +152,6 @@ def differing_arguments(ours: Values, theirs: Values, schema: Schema) -> list[st
 
 
 async def _arguments_of(calls: CallLog, state: Standing) -> bytes | None:
-    """The arguments of a call as the log has them. None for a call that was cancelled before it opened."""
     if isinstance(state, Cancelled):
         return None
     return (await calls.tool_call(state.call_id, state.incarnation)).arguments

@@ -1,19 +1,17 @@
-"""Tells the accounts of a config's clients apart. Keys and undos belong to an account.
+"""Derives a client's account from its credentials, so that keys and undos never cross accounts.
 
-A server behind a URL knows a client by its headers and its authorization. A command gets the client's whole
-environment and working directory, and the proxy cannot know which parts matter. If the config does not name them in
-`account`, each variable is one of three kinds:
+An HTTP server identifies a client by its headers. A subprocess server inherits the client's whole environment and
+working directory, and the proxy cannot know which parts matter. Unless the config lists them in `account`, variables
+are classified by name:
 
-1. It is known by its exact name to describe only the terminal or the process, such as `SHLVL`. It is ignored. Even
-   so, an undo gets the values of the call's own client for as long as the daemon has them.
-2. Its name looks like a credential or a place, such as `GITHUB_TOKEN`. Another value is another account.
-3. Any other variable, and the working directory. With another value it is not known whether the account is the same.
-   So the client does not get the other's answer, does not repeat its call, and does not run its undo.
+1. Terminal or process details, such as `SHLVL`, do not affect the account. An undo still gets the original client's
+   values while the daemon has them.
+2. Credentials and addresses, such as `GITHUB_TOKEN`, identify the account (`Account.name`).
+3. All others, and the working directory, might matter (`Account.environment`). Clients that differ in them do not
+   receive each other's results, repeat each other's calls, or run each other's undos.
 
-A token that is a JWT counts as the user whom it names. Any other token names nobody, so `account_keys` looks out for a
-key that comes again with a new one.
-
-Only short digests are stored. They are slow to compute, so that a weak password is hard to guess from them.
+A JWT is replaced by the user it names, so refreshing it keeps the account. `account_keys` handles the rotation of
+opaque tokens. Only short scrypt digests are stored, which makes weak passwords hard to brute-force.
 """
 
 import hashlib
@@ -44,7 +42,7 @@ _NEVER_IN_A_NAME = re.compile(
     r"|ALACRITTY|WSL|XPC|__CF|SYSTEMD|VSCODE|CURSOR|ELECTRON|CLAUDE_CODE|PYTEST|EPOCHFENCE|npm|NPM_CONFIG|PIP|UV)_\w+"
     r"|XAUTHORITY|SESSION_MANAGER|SECURITYSESSIONID"
 )
-"""These families often change between two windows, so they are at most of kind 3. Stored call_ids depend on this."""
+"""These often differ between terminal windows, so they never identify an account. Stored call ids depend on this."""
 _NAMES_AN_ACCOUNT = re.compile(
     r"(^|_)(ACCOUNT|TENANT|PROFILE|WORKSPACE|ORG|ORGANI[SZ]ATION|TEAM|PROJECT|DATABASE|DB|DSN|URL|URI|EMAIL"
     r"|(API)?KEY|TOKEN|PAT|SECRET|(PG)?PASSWORD|CREDENTIALS?)(_|$)|._(USER|USERNAME|HOST)$",
@@ -59,10 +57,7 @@ _DIGEST_BYTES = 8
 
 
 def account_of(server: ServerConfig, greeting: Greeting) -> Account:
-    """The account of a client. It takes some 100 ms the first time. Raises ServerNotStartedError.
-
-    `naming` are the values that name an account, and `relevant` all values that may matter (kinds 2 and 3 above).
-    """
+    """Compute a client's account digests. Takes about 100 ms until cached. Raises ServerNotStartedError."""
     variables = {**environment_for(server, greeting), "PWD": greeting.directory}
     user = {_USER: greeting.user} if greeting.user else {}
 
@@ -90,18 +85,18 @@ def account_of(server: ServerConfig, greeting: Greeting) -> Account:
 
 
 def _users(values: dict[str, str]) -> dict[str, str]:
-    """The values, with its user in place of each JWT. The client runs on this machine, so its claims are believed."""
+    """The client runs on this machine, so the claims are trusted without verification."""
     return {name: _user_of(value) or value for name, value in values.items()}
 
 
 def _user_of(value: str) -> str | None:
-    """The user whom a JWT names, with or without "Bearer" in front. None for any other value."""
+    """Return the user named by a JWT (with or without "Bearer"), or None for any other value."""
     claims = claims_of(value) or claims_of(f"Bearer {value}")
     return None if not claims else user_in(claims)
 
 
 def _lasting(values: dict[str, str]) -> dict[str, str]:
-    """The part of the values that stays when a token is replaced: users' names, and values without their secrets."""
+    """Keep only what survives a token rotation: user names and non-secret values."""
     lasting = {}
     for name, value in values.items():
         user = value if name == _USER else _user_of(value)
@@ -113,12 +108,11 @@ def _lasting(values: dict[str, str]) -> dict[str, str]:
 
 
 def _digest(server: str, values: dict[str, str]) -> str:
-    """A short digest of the values for the server with this name. Empty if there are no values."""
     return "" if not values else slow_digest(server, json.dumps(values, sort_keys=True))
 
 
 @lru_cache(maxsize=1_000)
 def slow_digest(server: str, text: str) -> str:
-    """The scrypt digest of a text. The salt is the server's name, so that all machines of a log get the same."""
+    """Hash `text`, salted with the server's name so that all machines sharing a log get the same digest."""
     salt = f"epochfence/{server}".encode()
     return hashlib.scrypt(text.encode(), salt=salt, n=1 << 13, r=8, p=1, dklen=_DIGEST_BYTES).hex()

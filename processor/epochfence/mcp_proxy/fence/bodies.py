@@ -1,7 +1,11 @@
-"""Turns arguments and answers into bodies for the log. A body that is too large for it is stored in a file.
+"""Encodes call arguments and results (*bodies*) for the log, spilling oversized ones to local files.
 
-The file has the name of its digest. Beside it, a *note* `DIGEST.HASH` names each call that has this body. A file is
-deleted when the log has forgotten all of these calls.
+For a spilled body, the log stores a *stub*: the body's small values and its digest. The directory holds:
+
+- `DIGEST`: the complete body.
+- `DIGEST.HASH`: one *reference* file for each call that uses the body, containing `[log_id, call_id]`.
+
+A body file is deleted once all calls that reference it have expired from the log.
 """
 
 import hashlib
@@ -17,16 +21,13 @@ from epochfence.system.threads import in_thread
 from epochfence.wire.jsonl import canonical_json
 
 REMEMBER_S = 40 * 24 * 3600
-"""Time until a file without a note is deleted. It is longer than a compensator remembers its keys."""
+"""Longer than a compensator retains its idempotency keys."""
 _SMALL_BYTES = 10_000
 _TOO_LARGE = b" " * (_SMALL_BYTES + 1)
 _WHOLE = "epochfence/whole"
-"""The key for the digest of the whole body, in a body that stands for it."""
 
 
 class _BodyNote(NamedTuple):
-    """A file that says which call of which log has a body. `noted_s` is in seconds since 1970."""
-
     noted_s: float
     path: Path
     log_id: str
@@ -34,44 +35,44 @@ class _BodyNote(NamedTuple):
 
 
 class Bodies:
-    """The bodies of one daemon. For a body in a file, the log gets its digest and its small parts."""
-
     def __init__(self, folder: Path, max_bytes: int, log_id: str = "") -> None:
         folder.mkdir(exist_ok=True, mode=0o700)
         self._folder = folder
         self._max_bytes = max_bytes
         self._log_id = log_id
         self._lock = threading.Lock()
-        """A new call may store a body while its file is deleted."""
+        """Prevents a new call from reusing a body file while it is being deleted."""
 
     async def note_call(self, call_id: str, *bodies: bytes | None) -> None:
-        """Write a note that ties the file of each body to this call. `bodies` are results of `for_log`."""
+        """Record that a call uses these encoded bodies. Only stubs need a reference."""
         for body in bodies:
             if body and _WHOLE.encode() in body and _is_digest(digest := json.loads(body).get(_WHOLE)):
                 note = self._folder / f"{digest}.{hashlib.sha256(call_id.encode()).hexdigest()[:16]}"
-                with suppress(OSError):  # the call must go on. Without a note the file ends later
+                # Never fail the call over this. An unreferenced file is deleted by age instead.
+                with suppress(OSError):
                     await in_thread(note.write_text, json.dumps([self._log_id, call_id]))
 
     async def delete_forgotten(
         self, is_unfinished: Callable[[str], bool], is_remembered: Callable[[str], Awaitable[bool]]
     ) -> None:
-        """Delete the files of the calls that the log has forgotten.
+        """Delete the files of calls that have expired from the log.
 
-        `is_remembered` asks the log, which costs an event. A log forgets its finished calls in their order, so this
-        stops at the first call that is remembered.
+        Each `is_retained` query writes an event. Finished calls expire in order, so stop at the first retained one.
         """
         for noted_s, note, log_id, call_id in await in_thread(self._read_notes):
+            # Keep recent files of another log, because the config may switch back to it.
             if is_unfinished(call_id) or (log_id != self._log_id and noted_s > time.time() - REMEMBER_S):
-                continue  # the config may return to the other log
+                continue
             if await is_remembered(call_id):
                 break
             await in_thread(self._delete, note, noted_s)
 
     def _read_notes(self) -> list[_BodyNote]:
-        """The notes in the folder, oldest first. This also deletes old files that no note names."""
+        """Return all references, oldest first, and delete old unreferenced files."""
         notes = []
         for note in self._folder.glob("*.*"):
-            with suppress(ValueError, TypeError):  # a killed daemon has left it empty
+            # A killed daemon may have left an empty file.
+            with suppress(ValueError, TypeError):
                 log_id, call_id = json.loads(note.read_bytes())
                 notes.append(_BodyNote(note.stat().st_mtime, note, log_id, call_id))
         noted = {note.path.stem for note in notes}
@@ -82,7 +83,7 @@ class Bodies:
         return sorted(notes)
 
     def _delete(self, note: Path, noted_s: float) -> None:
-        """Delete a note, and its body's file if no other note names it. A file written after `noted_s` stays."""
+        """Delete a reference, and its body if it was the last one. Files modified after `mtime_s` are kept."""
         file = note.with_suffix("")
         with self._lock, suppress(FileNotFoundError):
             if note.stat().st_mtime > noted_s:
@@ -93,10 +94,10 @@ class Bodies:
             note.unlink()
 
     async def for_log(self, body: dict[str, Any], share: int = 1) -> bytes:
-        """The bytes that the log gets for a body: its canonical JSON, or a stand-in for a file that holds it.
+        """Return the body as canonical JSON, or store it in a file and return a stub.
 
-        A body goes into a file if it is too large, or has no canonical JSON, for instance with half a surrogate pair.
-        So does one that would be read as a stand-in. With `share=6` it may take only a sixth of the log's limit.
+        A body is spilled if its size times `expansion_factor` exceeds the log's limit, if it has no canonical JSON (a
+        lone surrogate, for example), or if it would be mistaken for a stub.
         """
         text = as_canonical(body)
         if text is not None and len(text) * share <= self._max_bytes and _WHOLE not in body:
@@ -104,7 +105,7 @@ class Bodies:
         return await in_thread(self._store_in_file, body)
 
     def _store_in_file(self, body: dict[str, Any]) -> bytes:
-        """Write a body into a file. Returns its stand-in for the log: its small parts and the file's digest."""
+        """Write the body to its file, and return the stub."""
         whole = json.dumps(body).encode()
         digest = hashlib.sha256(whole).hexdigest()
         file = self._folder / digest
@@ -120,7 +121,7 @@ class Bodies:
         return canonical_json({**small, _WHOLE: digest}).encode()
 
     def whole(self, text: bytes | None) -> dict[str, Any]:
-        """The body for these bytes of the log, from its file if it has one. Without that file, only its small parts."""
+        """Decode a body, loading its file if it was spilled. If the file is missing, return the stub's values."""
         body = json.loads(text or b"{}")
         digest = body.pop(_WHOLE, None)
         if _is_digest(digest) and (self._folder / digest).exists():
@@ -129,18 +130,17 @@ class Bodies:
 
 
 def _is_digest(value: object) -> bool:
-    """Whether a value has the form of a SHA-256 digest, and so is safe as the name of a file."""
+    """Whether a value looks like a SHA-256 digest, and is therefore safe to use as a file name."""
     return isinstance(value, str) and len(value) == 64 and value.isalnum()
 
 
 def _small_parts(body: dict[str, Any]) -> dict[str, Any]:
-    """The body without the values that are too large for its stand-in, at any depth."""
     parts = {name: _small_parts(value) if isinstance(value, dict) else value for name, value in body.items()}
     return {name: value for name, value in parts.items() if len(as_canonical(value) or _TOO_LARGE) <= _SMALL_BYTES}
 
 
 def as_canonical(value: Any) -> bytes | None:
-    """The value as canonical JSON. None if it has none, for instance for an infinite number."""
+    """Return canonical JSON, or None if the value has none (infinity, for example)."""
     try:
         return canonical_json(value).encode()
     except ValueError:

@@ -1,6 +1,7 @@
-"""Keeps the order of a client's calls. The log may open a later call first, and a call that only reads skips the log.
+"""Sends each client's calls to the server in the order in which they arrived.
 
-A client that sends two calls without waiting expects its server to get them in this order, as it does without a proxy.
+Pipelined calls could otherwise be reordered: the log may open a later call first, and read-only calls bypass the log.
+Each call takes a ticket, waits for its turn, and releases the ticket when it is sent.
 """
 
 import asyncio
@@ -9,25 +10,24 @@ from weakref import WeakKeyDictionary
 from epochfence.mcp_proxy.transport.session import Session
 
 _LONGEST_WAIT_S = 5.0
-"""If the log does not answer, a call that only reads must still go on."""
+"""Read-only calls must proceed even if the log is unavailable."""
 
 
 class PlaceInLine:
-    """The place of one call. `earlier` is done when no earlier call of its session is still to be sent."""
+    """A call's position in its session's queue. `predecessor` is the previous ticket's `cleared` future."""
 
     def __init__(self, earlier: "asyncio.Future[None] | None") -> None:
         self._earlier = earlier
         self._has_left = False
         self.cleared: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done when this call and all earlier ones have left the line."""
+        """Resolves when this ticket and all earlier ones are released."""
 
     async def wait_for_turn(self) -> None:
-        """Wait until the earlier calls are sent, but only for a few seconds."""
         if self._earlier is not None and not self._earlier.done():
             await asyncio.wait([self._earlier], timeout=_LONGEST_WAIT_S)
 
     def leave(self) -> None:
-        """Let later calls go on once the earlier ones have. This call is sent now, or shall not hold them up."""
+        """Stop blocking later calls. They still wait for any earlier tickets."""
         if self._has_left:
             return
         self._has_left = True
@@ -38,17 +38,15 @@ class PlaceInLine:
 
 
 class CallOrder:
-    """The line of each session."""
+    """One queue of unsent calls per session."""
 
     def __init__(self) -> None:
         self._last: WeakKeyDictionary[Session, asyncio.Future[None]] = WeakKeyDictionary()
 
     def has_unsent_calls(self, session: Session) -> bool:
-        """Whether a new call of this session would overtake another."""
         return session in self._last and not self._last[session].done()
 
     def line_up(self, session: Session) -> PlaceInLine:
-        """Give a new call the last place in its session's line."""
         place = PlaceInLine(self._last.get(session))
         self._last[session] = place.cleared
         return place

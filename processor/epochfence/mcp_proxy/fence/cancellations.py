@@ -1,13 +1,14 @@
-"""Decides when the server gets the cancellation of a call that is finished, and when the fence stops waiting for it.
+"""Decides when to forward a client's cancellation for a tool with `in_doubt = "finish"`, and when to stop waiting.
 
-A server that gets a cancellation gives no answer, even if its tool runs to the end. Then nobody knows the effect.
+An MCP server does not respond to a cancelled request, even if the tool completes, so forwarding a cancellation leaves
+the effect unknown.
 
-1. A user's cancellation goes to the server at once.
-2. A client's timeout is held back, because the user still wants the work, and the model is likely to ask again. It goes
-   to the server if no equal call has come for `linger_s`.
-3. After the server has got the cancellation, the fence waits `linger_s` for an answer. Then a user is asked.
+1. A user's cancellation is forwarded immediately.
+2. A client-side timeout is withheld, because the user still wants the work and the model will probably retry. It is
+   forwarded if no identical call arrives within `linger_s`.
+3. After forwarding, the proxy waits `linger_s` for a response, and then aborts the call.
 
-Both waits end after `settle_s` if another call waits for one of the call's resources.
+Both waits are capped at `settle_s` while another call needs one of this call's resources.
 """
 
 import re
@@ -21,23 +22,19 @@ _TIMEOUT = re.compile(
     r"(time[d _-]*out(error)?|deadline exceeded)( exceeded)?($|[.:]| after | for | while | waiting | \()",
     re.IGNORECASE,
 )
-"""The SDKs' clients write "Request timed out", "timed out after 60s" and "context deadline exceeded". A user's words
-that only mention a deadline must not hold a cancellation back."""
+"""Matches SDK messages such as "Request timed out", but not a user's reason that merely mentions a deadline."""
 
 
 class CancellationStep(Enum):
-    """The fence's next step for a cancelled call that has no answer."""
-
     WAIT = "wait"
     SEND = "send the cancellation to the server"
     GIVE_UP = "give the call up in the log"
 
 
 class CancelledCall(NamedTuple):
-    """The facts about a cancelled call that has no answer.
+    """The state of a cancelled call that has no response yet.
 
-    `waited_s` counts from the sending of the cancellation. Before that, it counts from the last time that a client
-    waited for the call.
+    `waited_s` is the time since the cancellation was forwarded or, until then, since a client last waited for the call.
     """
 
     is_sent: bool
@@ -48,7 +45,6 @@ class CancelledCall(NamedTuple):
 
 
 def next_step(call: CancelledCall, linger_s: float, settle_s: float) -> CancellationStep:
-    """The step that is due by the three rules of this module."""
     patience_s = min(settle_s, linger_s) if call.blocks_a_call else linger_s
     is_patience_over = call.waited_s >= patience_s
     if call.is_sent:
@@ -61,14 +57,14 @@ def next_step(call: CancelledCall, linger_s: float, settle_s: float) -> Cancella
 
 
 def is_timeout(cancellation: Message) -> bool:
-    """Whether a cancellation's reason says that the client's time is over, and not that a user has stopped it."""
+    """Whether the cancellation was caused by a client-side timeout rather than by a user."""
     return _TIMEOUT.search(str(object_in(cancellation, "params").get("reason", ""))) is not None
 
 
 def only_confirms_cancellation(answer: ServerAnswer) -> bool:
-    """Whether an answer is the error that version 1 of the Python SDK sends at once for each cancellation.
+    """Whether this is the error with which Python SDK 1.x immediately acknowledges every cancellation.
 
-    The tool may have had its effect before, and a tool in a thread runs on.
+    It proves nothing: the tool may already have taken effect, or may still be running in a thread.
     """
     error = object_in(answer.message, "error")
     return error.get("code") == 0 and error.get("message") == "Request cancelled"

@@ -1,11 +1,13 @@
-"""Answers the clients of tools with `in_doubt = "finish"`. The core finishes the calls, and knows what is owed.
+"""Delivers the outcomes of calls with `in_doubt = "finish"`, which keep running after their client stops waiting.
 
-1. A client that waits gets the server's own answer, however late it is.
-2. If the client has left, the model reads the call's outcome as a note in its next answer.
-3. A call that equals such a call is a *repeat*. `calls.finishing.client_retries` has the rule for it.
+1. A client that is still waiting gets the server's response, however late.
+2. Otherwise the outcome (a `Delivery`) is *pending*, and is appended as a notice to the client's next tool result.
+3. A call identical to a pending one is a *repeat*. `RepeatedCall.action` decides whether it gets the original's result,
+   waits, is rejected, or runs. A *retry* is a repeat from the same account with no other write in between.
 
-Some clients give up without a cancellation. So a call is also a repeat if an equal call has lost its connection, or
-came from the same client a second or more before. The equal calls of one turn come sooner, and both run.
+Some clients time out without sending a cancellation. A call therefore also counts as a repeat if an identical running
+call lost its connection, or came from the same client at least a second earlier. Identical calls in one model message
+arrive closer together, and both run.
 """
 
 import asyncio
@@ -31,7 +33,7 @@ _NOTES_IN_AN_ANSWER = 5
 
 
 class Finishing:
-    """The finishing calls of one daemon."""
+    """Tracks one daemon's finishing calls, and replies to their clients."""
 
     def __init__(self, read_body: ReadBody) -> None:
         self.deliveries = Deliveries()
@@ -39,15 +41,13 @@ class Finishing:
         self.running: dict[Delivery, FinishingCall] = {}
         self._read_body = read_body
 
-    # ---- a repeat ---------------------------------------------------------------------------------------------------
-
     async def answer_if_repeat(self, call: FinishingCall) -> None:
-        """If the call repeats one that this daemon knows of, answer it. A call that shall run gets no reply."""
+        """Reply if the call repeats one known to this daemon. If it should run, `call.reply` stays unresolved."""
         given_up = [other.delivery for other in self.running.values() if other.seems_given_up_for(call)]
         await self._answer_from(call, dict.fromkeys([*self.deliveries.pending.values(), *given_up]))
 
     async def _ask_other_daemons(self, call: FinishingCall, recording: "asyncio.Task[None]", call_id: str) -> None:
-        """Just before a call is sent, answer it if the log shows that it repeats a call of another daemon."""
+        """Just before sending, check the log for an identical call on another daemon, and reply if there is one."""
         await recording
         if call.delivery.call_id != call_id:
             call.delivery.call_id = call_id
@@ -57,26 +57,28 @@ class Finishing:
         await self._answer_from(call, [other for other in self.deliveries.pending.values() if other.client() is None])
 
     async def _answer_from(self, call: FinishingCall, candidates: Iterable[Delivery]) -> None:
-        """Apply the rule for repeats to the equal candidates. One that no other repeat waits for comes first."""
+        """Match the call against identical candidates, starting with those that have the fewest waiting repeats."""
         equal = [other for other in candidates if other.digest in call.digests and may_repeat(call.session, other)]
         equal.sort(key=lambda other: len(self.running[other].repeats) if other in self.running else 0)
         for earlier in equal:
             if call.reply.done():
                 return
             first = self.running.get(earlier)
-            facts = self._facts(call, earlier)  # a write during the wait does not lie between the two
+            # Compare before waiting: a write made during the wait does not come between the two calls.
+            facts = self._facts(call, earlier)
             if earlier.fate is Fate.RUNNING:
                 is_wanted = facts.action is RepeatAction.WAIT
                 await self._wait_for(earlier, call, call.tool.max_timeout_s if is_wanted else call.settle_s)
             else:
                 await self.deliveries.read_outcome(earlier)  # an operator may have rolled it back
                 if earlier.call_id not in self.deliveries.pending:
-                    continue  # another call has got its outcome meanwhile
+                    # Its outcome was delivered to another call in the meantime.
+                    continue
             if not call.reply.done():
                 self._answer_repeat(call, earlier, first, facts._replace(fate=self._facts(call, earlier).fate))
 
     def _facts(self, call: FinishingCall, earlier: Delivery) -> Repeat:
-        """The facts for the rule. A server that has got a cancellation may never answer."""
+        # A server that has received a cancellation may never respond.
         is_stopped = earlier in self.running and self.running[earlier].is_cancellation_sent
         listed = call.session.tools.get(call.name)
         return Repeat(
@@ -87,7 +89,8 @@ class Finishing:
         )
 
     async def _wait_for(self, earlier: Delivery, repeat: FinishingCall, longest_s: float | None) -> None:
-        """Wait for an earlier call's end, while the repeat's client waits. Only a retry keeps that call alive."""
+        """Wait until the original finishes or the repeat's client stops waiting."""
+        # Only a retry defers the original's cancellation.
         first = self.running.get(earlier) if self._facts(repeat, earlier).is_retry else None
         with repeat.repeating(first):
             await first_of(earlier.ended, repeat.reply, timeout_s=longest_s)
@@ -95,7 +98,7 @@ class Finishing:
     def _answer_repeat(
         self, repeat: FinishingCall, earlier: Delivery, first: FinishingCall | None, facts: Repeat
     ) -> None:
-        """Do what the rule says. `first` is the earlier call if the repeat has waited for it in this daemon."""
+        """Carry out `comparison.action`. `original_call` is set if the original was running in this daemon."""
         if facts.action is RepeatAction.REPLAY:
             answer = {"result": self._read_body(earlier.payload)}
             if result_notes.can_take_notes(answer):
@@ -109,6 +112,7 @@ class Finishing:
         elif facts.action is RepeatAction.REFUSE:
             self._refuse_once(repeat, earlier, facts)
         elif facts.is_retry and first and first.answer and first.had_no_effect and not first.is_cancellation_sent:
+            # The original failed while this retry was waiting for it, so the retry gets the same error.
             self._tell(repeat, earlier, repeat.line_for(first.answer.message))
         elif facts.is_same_account:
             self.deliveries.mark_received(earlier)
@@ -116,7 +120,7 @@ class Finishing:
             first.is_told_to_wait = True
 
     def _refuse_once(self, repeat: FinishingCall, earlier: Delivery, facts: Repeat) -> None:
-        """Refuse a repeat, so that the next equal call runs. Another account does not learn the outcome."""
+        """Reject this repeat, but let the next one run. The outcome is never revealed to another account."""
         outcome = self._outcome_of(earlier, repeat.session) if facts.is_same_account else None
         refusal = model_messages.not_a_retry(repeat.name, earlier.age_s, outcome)
         if facts.is_retry:
@@ -130,17 +134,15 @@ class Finishing:
             repeat.tell(refusal)
 
     def _tell(self, call: FinishingCall, delivery: Delivery, reply: bytes | str) -> None:
-        """Send a reply that has the outcome of `delivery`."""
         call.tell(reply)
         self.recipients.note_sent(delivery, call.session, call.request["id"])
 
-    # ---- a call that runs -------------------------------------------------------------------------------------------
-
     async def follow(self, call: FinishingCall, core: "asyncio.Future[Ended]") -> None:
-        """Answer a call that the core is about to open. Raises the core's error if the tool has not started."""
+        """Wait for a new call, and reply to its client. Runtime errors propagate only if the tool has not started."""
         self.recipients.note_write(call.session, call.delivery.digest, self.running)
         self.running[call.delivery] = call
-        if call.tool.key is None:  # a key is the same for all daemons
+        # Calls with a key are already deduplicated across daemons.
+        if call.tool.key is None:
             recording = asyncio.create_task(self.deliveries.record_request(call.delivery))
             call.before_sending = partial(self._ask_other_daemons, call, recording)
         try:
@@ -165,12 +167,12 @@ class Finishing:
             self.note_left(call)
 
     def note_left(self, call: FinishingCall) -> None:
-        """The client of a call has got no answer, and waits no longer. From now on an equal call is a repeat."""
+        """Record that the client stopped waiting without a result. From now on, an identical call is a repeat."""
         if call.started.done() and call.delivery in self.running and not call.has_task_handle:
             self.deliveries.mark_pending(call.delivery)
 
     def _conclude(self, call: FinishingCall, ended: Ended | None) -> None:
-        """Set the call's fate, and answer its client if that still waits. `ended` is None if the log is silent."""
+        """Set the outcome, and reply if the client is still waiting. `call_result` is None without a log decision."""
         delivery = call.delivery
         outcome = None if ended is None else ended.outcome
         reply = model_messages.not_recorded(call.name) if ended is None else call.reply_for(ended, self._read_body)
@@ -181,7 +183,8 @@ class Finishing:
             reply = call.servers_line()
         elif call.in_core is not None and call.in_core.facts.is_found_absent:
             delivery.end(Fate.FAILED)
-        elif isinstance(outcome, UnderWay):  # its lookup goes on
+        elif isinstance(outcome, UnderWay):
+            # The lookup is still checking whether the call took effect.
             self._say_under_way(call)
         else:
             delivery.end(Fate.UNKNOWN)
@@ -191,21 +194,21 @@ class Finishing:
 
         if call.reply.done():
             if is_being_undone or (delivery.fate is Fate.FAILED and not call.is_told_to_wait):
-                self.deliveries.mark_received(delivery)  # the model assumes no effect, and is right
+                # No notice is needed: the model correctly assumes that the call had no effect.
+                self.deliveries.mark_received(delivery)
             elif delivery.fate is not Fate.UNKNOWN and delivery.call_id not in self.deliveries.pending:
                 self.note_left(call)
         elif delivery.fate is Fate.UNKNOWN and call.has_only_a_doubtful_error:
-            self.deliveries.mark_pending(delivery)  # the doubt is a note, in this answer if it can take one
+            # Forward the server's error. An "in doubt" notice is appended to it, or to a later result.
+            self.deliveries.mark_pending(delivery)
             call.tell(call.servers_line())
         elif delivery.fate is Fate.FAILED:
             call.tell(reply)
         else:
             self._tell(call, delivery, reply)
 
-    # ---- notes ------------------------------------------------------------------------------------------------------
-
     def add_notes(self, session: Session, request_id: object, line: bytes) -> bytes:
-        """Returns a tool's answer with notes on the pending calls that have ended."""
+        """Return a tool's response line with notices about the pending calls that have finished."""
         pending = self.deliveries.pending.values()
         if not pending or not session.has_client or not session.presence.reads(request_id):
             return line
@@ -223,7 +226,6 @@ class Finishing:
         return to_line(result_notes.with_notes(answer, notes))
 
     def _outcome_of(self, delivery: Delivery, session: Session) -> str:
-        """The outcome of a call, in words for the model."""
         if delivery.fate is Fate.SUCCEEDED:
             return model_messages.has_succeeded(self._read_body(delivery.payload))
         if delivery.fate is Fate.FAILED:
@@ -235,7 +237,7 @@ class Finishing:
 
 
 async def _decision(call: FinishingCall, core: "asyncio.Future[Ended]") -> Ended | None:
-    """The outcome in the log of a call whose tool has ended, or None. A client waits briefly for a lookup."""
+    """Return the log's decision once the tool has finished, or None if none arrives. Waits briefly for a lookup."""
     if call.tool.lookup is not None and call.in_core is not None and not (call.has_succeeded or call.had_no_effect):
         await first_of(core, timeout_s=max(call.settle_s, DECISION_S))
         call.in_core.stop_waiting()

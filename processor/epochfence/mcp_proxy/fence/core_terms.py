@@ -1,14 +1,13 @@
-"""Translates a fenced tool and its calls into the terms of the core: a Tool, and a target.
+"""Translates a tool's config into the call runtime's timeouts and targets.
 
-The arguments of a call in the log are a JSON object:
+A *target* is a digest of what a call's undo would change. The runtime uses it to keep conflicting calls apart. It is
+computed from the call's *body*, the JSON object that the proxy stores as the call's arguments:
 
-| field | meaning |
-|---|---|
-| `arguments`, `meta` | those of the request. `meta` has only the names that the config uses |
-| `by` | the daemon that has made the call |
-| `request` | a name for the request, unique to it |
-| `account`, `environment` | digests of the client's account. Version 0.2.0 wrote neither |
-| `before`, `before_error` | the old state, if the log has no ledgers. Otherwise it is in the call's ledger |
+- `arguments`, `meta`: from the MCP request. `meta` has only the keys that the config uses.
+- `by`: the daemon that made the call.
+- `request`: a unique name for the request.
+- `account`, `environment`: digests of the client's account. Version 0.2.0 wrote neither.
+- `before`, `before_error`: the state before the call. Stored here only if the log does not support ledgers.
 """
 
 import hashlib
@@ -24,35 +23,34 @@ from epochfence.mcp_proxy.transport.session import PERSON_S
 
 _PAUSE_MS = PERSON_S * 1000
 FINISH_S = 24 * 3600
-"""The core waits this long for a finishing call. Then the call is fenced, and its answer is still kept."""
+"""How long the runtime waits for a call with `in_doubt = "finish"` before fencing it. A later result is still kept."""
 
 
 @dataclass(frozen=True, slots=True)
 class PausingTool(Tool):
-    """A tool whose clock may stop for `pause_ms`. Its `max_timeout_ms` includes that time.
+    """A tool whose timeout can be suspended for up to `pause_ms`, for example while the server waits for user input.
 
-    Few calls use much of the pause. So it does not count for the time in which a given-up call holds its resources.
+    `max_timeout_ms` includes the pause. Few calls use much of it, so it does not extend an aborted call's resource
+    locks.
     """
 
     pause_ms: int = _PAUSE_MS
 
     @property
     def quiet_ms(self) -> int:
-        """The time from a call's start for which it holds its resources, if it is given up and has no undo.
-
-        A call that is finished is only given up after the proxy has waited for it.
-        """
+        """How long after its start an aborted call without an undo keeps its resources."""
         if self.finishes and self.undo is None:
+            # The proxy has already waited for such a call before aborting it.
             return self.settle_ms
         return self.longest_ms - self.pause_ms + self.settle_ms
 
     @property
     def timeout_in_log_ms(self) -> int:
-        """The time of an epoch for the watchdog. It covers the pause, and the wait for a late answer."""
+        """The timeout for the processor's watchdog. It covers the pause and the wait for a late result."""
         return max(self.longest_ms, self.quiet_ms + self.linger_ms)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
-        """A call's timeout without its pause, and with it. The config may have changed since the call has opened."""
+        """Return a call's timeout without and with the pause, even if the config has changed since it opened."""
         if timeout_in_log_ms == self.timeout_in_log_ms:
             return self.timeout_ms, self.longest_ms
         pause_ms = FINISH_S * 1000 if timeout_in_log_ms > FINISH_S * 1000 else _PAUSE_MS
@@ -60,7 +58,7 @@ class PausingTool(Tool):
 
 
 def times_of(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
-    """The keyword arguments of a PausingTool that follow from the config's times and its `in_doubt`."""
+    """Return the timing and `in_doubt` keyword arguments for a `PausingTool`."""
     pause_ms = FINISH_S * 1000 if tool.in_doubt == "finish" else _PAUSE_MS
     return {
         "timeout_ms": max(int(tool.timeout_s * 1000), 1),
@@ -73,15 +71,14 @@ def times_of(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
 
 
 def settle_s_of(server: ServerConfig, tool: ToolConfig) -> float:
-    """The time in which a call without an answer may still take effect."""
+    """Return how long a call without a response may still take effect."""
     return server.settle_s if tool.settle_s is None else tool.settle_s
 
 
 def undo_target(tool: ToolConfig, body: Values) -> bytes | None:
-    """A digest of the undo and its arguments. None if there is no undo, or if it is made from the tool's answer.
+    """Hash the undo request. Return None if there is no undo, or if it depends on the tool's result.
 
-    Two calls with the same target do not run at the same time, because the undo of one would remove the effect of the
-    other.
+    Calls with the same target must not run concurrently, because undoing one would remove the other's effect.
     """
     undo, template = tool.calls.get("undo") or tool.calls.get("undo_new") or (None, {})
     if undo is None or uses(template, "result"):
@@ -91,22 +88,21 @@ def undo_target(tool: ToolConfig, body: Values) -> bytes | None:
 
 
 def target_of(name: str, tool: ToolConfig, body: Values) -> bytes:
-    """The digest by which a call waits for a given-up call: the digest of its undo, or else of its arguments."""
+    """Return the undo's digest, or else the call's own. A new call waits for aborted calls with the same target."""
     return undo_target(tool, body) or digest_of([name, body.get("arguments"), body.get("account")])
 
 
 def call_digest(tool: str, arguments: dict[str, Any]) -> str:
-    """A text that is equal only for equal calls. Python's own comparison would take `true` for 1."""
+    """Return a digest that matches only for identical calls. Python's `==` would treat `true` and 1 as equal."""
     return hashlib.sha256(json.dumps([tool, arguments], sort_keys=True).encode()).hexdigest()[:32]
 
 
 def digest_of(value: Any) -> bytes:
-    """The digest of a JSON value. Numbers and their texts are equal here, because many servers take both."""
+    """Hash a JSON value, treating 7, 7.0 and "7" as equal because many servers accept all three."""
     return hashlib.sha256(json.dumps(_plain(value), sort_keys=True).encode()).digest()
 
 
 def _plain(value: Any) -> Any:
-    """A JSON value with each number and switch as a text, so that 7, 7.0 and "7" are equal. MISSING becomes None."""
     if isinstance(value, dict):
         return {name: _plain(part) for name, part in value.items()}
     if isinstance(value, list):

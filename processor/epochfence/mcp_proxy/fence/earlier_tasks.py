@@ -1,7 +1,8 @@
-"""Answers for a task that this daemon does not follow: one of an earlier daemon, or of an earlier token.
+"""Serves `tasks/get` for MCP tasks that were started through a previous daemon or with a previous token.
 
-The server would report a success that the fence has undone. So the ledger `task/<server>/<taskId>` names the call of
-each task, and the state of that call gives the answer.
+A task is a long-running tool call that the client polls. Forwarding the poll is unsafe, because the server may report a
+success that has since been undone. So the ledger `task/<server>/<digest of taskId>` (an append-only list in the log)
+maps each task to its call, and the call's state determines the response.
 """
 
 from collections.abc import Callable
@@ -25,20 +26,20 @@ from epochfence.mcp_proxy.transport.token_owners import digest
 from epochfence.system.asyncio_compat import timeout
 
 _ENTRIES = 16
-"""A server may use an id again. This many of the newest entries are looked at."""
+"""A server may reuse a task id, so a ledger can have several entries."""
 _KEPT = ("createdAt", "lastUpdatedAt", "ttlMs", "pollIntervalMs")
 _ENTER_S = 10.0
 
 
 def _ledger_name(server: ServerConfig, task_id: str) -> str:
-    """The name of a task's ledger. It has only a digest of the id, because the id may be enough to read the task."""
+    """The task id is hashed, because knowing it may be enough to read the task."""
     return f"task/{server.name}/{digest(task_id)}"
 
 
 async def enter_task(calls: CallLog, server: ServerConfig, run: Run, task: ServerTask) -> bool:
-    """Enter the call of a task into the task's ledger. Returns False if the log does not take it in time.
+    """Record which call a task belongs to. Return False if the write fails or times out.
 
-    The client must not get the task's handle then, because a later daemon could not answer for it.
+    In that case the client must not receive the task handle, because a later daemon could not recover the task.
     """
     account = task.session.account
     state = {name: task.state[name] for name in _KEPT if name in task.state}
@@ -53,24 +54,24 @@ async def enter_task(calls: CallLog, server: ServerConfig, run: Run, task: Serve
 
 @dataclass(frozen=True, slots=True)
 class EarlierTask:
-    """A task that this daemon has not followed itself. `state` is made from its call in the log."""
+    """A task whose `state` was reconstructed from its call in the log."""
 
     state: Message
     give_up: Callable[[], None]
 
     async def for_client(self) -> Message:
-        """The result of the client's `tasks/get`."""
+        """Return the result for `tasks/get`."""
         return self.state | {"resultType": "complete"}
 
 
 async def earlier_task(
     calls: Calls, server: ServerConfig, session: Session, task_id: str, read_body: Callable[[bytes | None], Values]
 ) -> EarlierTask | None:
-    """The task with this id. None if the server's own answer is right. Raises ClusterError and ServerGoneError."""
+    """Reconstruct a task, or return None if the server should respond. Raises ClusterError or ServerGoneError."""
     head = await calls.log.head(_ledger_name(server, task_id))
     entries = [] if head is None else await calls.log.entries(head, max(head.count - _ENTRIES, 0))
     lasting = session.account.lasting
-    # These entries may be of this client with an earlier token. Those of its environment certainly are its own.
+    # Candidates may belong to this client under a previous token. Those with its environment certainly are its own.
     of_account = [entry.fields for entry in entries if entry.fields["lasting"] == lasting or server.account == []]
     of_environment = [entry for entry in of_account if session.account.owns(entry["environment"])]
     servers_state: Message = {}
@@ -83,6 +84,7 @@ async def earlier_task(
     call_id, incarnation = entry["call"]
     task = {"taskId": task_id, **entry["task"]}
     state, undo = await calls.log.with_undo(await calls.log.state(call_id))
+    # `Permit` means still running. A different incarnation means that the call expired and its id was reused.
     if isinstance(state, Permit) and state.incarnation == incarnation:
         running = servers_state if servers_state.get("status") in RUNNING else task | {"status": "working"}
         return EarlierTask(running, lambda: calls.give_up(call_id))
@@ -98,7 +100,7 @@ async def earlier_task(
 
 
 def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
-    """The text for the model about a task whose call does not count. `undo`: the call that has rolled it back."""
+    """Build the error message for the model. `undo_state` is the state of the call's rollback, if any."""
     if state is None:
         return model_messages.forgotten(tool)
     if isinstance(state, Failed):

@@ -1,7 +1,10 @@
-"""One client's request for a fenced tool. It runs the tool for the core, and holds the line that the client gets.
+"""The base class for one MCP `tools/call` request to a fenced tool.
 
-The two kinds of calls differ in what happens when the client waits no longer: an `UndoableCall` is given up and undone,
-and a `FinishingCall` runs to its end.
+The call runtime opens the call in the log and invokes `execute`, which forwards the request to the server. Once the log
+has decided the outcome, `build_reply` and `send_reply` respond to the client. A *line* is an encoded JSON-RPC message.
+
+The subclasses differ in what happens when the client stops waiting: an `UndoableCall` is aborted and undone, while a
+`FinishingCall` runs to completion.
 """
 
 import asyncio
@@ -29,18 +32,18 @@ from epochfence.protocol.conventions.remarks import bounded
 from epochfence.text.secret_masking import without_credentials
 
 DECISION_S = 10
-"""The longest time for which a client waits for the log's decision about a call whose tool has started."""
+"""How long a client waits for the log's decision on a call whose tool has started."""
 
 ReadBody = Callable[[bytes | None], dict[str, Any]]
-"""Returns the whole of a body in the log, also if it is stored in a file."""
+"""Decodes arguments or a result from the log, including those that were spilled to a file."""
 
 
 class ToolError(Exception):
-    """The tool has answered with an error. It may have had an effect."""
+    """The tool returned an error, but may have had an effect."""
 
 
 class ProxiedCall(ABC):
-    """A request for a fenced tool. `line` is the request as it was sent."""
+    """A request to a fenced tool. `line` is the raw form of `request`."""
 
     def __init__(self, session: Session, request: Message, line: bytes, tool: ToolConfig, server: ServerConfig) -> None:
         self.session = session
@@ -52,60 +55,57 @@ class ProxiedCall(ABC):
         self.arguments = object_in(request["params"], "arguments")
         self.meta = object_in(request["params"], "_meta")
         self.identity = Identity()
-        """Its identity if it has no key."""
+        """Used unless the tool has a deduplication key."""
         self.sent = Sent(session)
         loop = asyncio.get_running_loop()
         self.reply: asyncio.Future[bytes | None] = loop.create_future()
-        """The line for the client. None if the fence sends it none."""
+        """Resolves to the line for the client, or to None if the fence has nothing to send."""
         self.waiting_ended: asyncio.Future[None] = loop.create_future()
-        """Done when the fence waits for the server no longer, and so the server may end."""
+        """Resolves when the proxy stops waiting for the response, after which the server may be shut down."""
         self.run: Run | None = None
-        """Set when the server gets the request."""
+        """None until the request is sent to the server."""
         self.answer: ServerAnswer | None = None
         self.payload: bytes | None = None
-        """The answer or the refusal, as the log gets it."""
+        """The result or refusal, encoded for the log."""
         self.has_tool_ended = False
-        """Whether the server has answered or has ended."""
+        """Whether the server has responded or exited."""
         self.is_cancelled = False
         self.is_reading_old_state = False
         self.in_core: Call | None = None
         self.resources: list[str] = []
         self.targets: list[bytes] = []
-        """Digests of its undo. It does not run beside another call with one of them."""
+        """Digests of the undo request. Calls that share one do not run concurrently."""
         self.bodies: list[bytes] = []
-        """Its arguments and its old state, as the log gets them."""
+        """The arguments, then the old state (if any), encoded for the log."""
         self._old_state: Values = {}
 
     @cached_property
     def secrets(self) -> Secrets:
-        """The values that must not be stored. Ask for them only after the session has the tool's schema."""
+        """The masker for this call's secrets. Access it only after the session has loaded the tool's schema."""
         return Secrets(self.server, self.tool, self.session.tools.get(self.name), self.arguments)
 
     @abstractmethod
     async def _ask_server(self, run: Run) -> ServerAnswer:
-        """Send the request to the server, and return its final answer. Raises ServerGoneError."""
+        """Send the request, and return the server's final response. Raises ServerGoneError."""
 
     @abstractmethod
     def cancel(self, cancellation: Message | None) -> None:
-        """The client waits no longer. `cancellation` is its message, or None if the client has gone."""
+        """Handle the client's cancellation message, or its disconnect if `cancellation` is None."""
 
     def conflicts_with(self, other: "ProxiedCall") -> bool:
-        """Whether two calls cannot run at the same time, because they have a resource or a target in common."""
         return not {*self.resources, *self.targets}.isdisjoint([*other.resources, *other.targets])
 
-    # ---- the tool ---------------------------------------------------------------------------------------------------
-
     async def read_old_state(self) -> Values:
-        """Call the tool `before`, and return the values of its answer."""
+        """Read the data that this call will overwrite, using the configured `before` tool."""
         self.is_reading_old_state = True
         self._old_state = await old_state(self.session, self.tool, self.arguments, self.meta)
         self.is_reading_old_state = False
         return dict(self.secrets.mask(self._old_state))
 
     async def execute(self, bodies: Bodies, running: RunningCall) -> bytes:
-        """Run the tool for the core. Returns its answer as the log gets it.
+        """Run the tool, and return its result encoded for the log.
 
-        Raises NoEffect if the tool did nothing. Raises ToolError or ServerGoneError if its effect is in doubt.
+        Raises NoEffect if the tool did nothing, and ToolError or ServerGoneError if its effect is in doubt.
         """
         if self.reply.done():  # the client has cancelled the call, or was told that nothing was done
             raise NoEffect
@@ -119,7 +119,8 @@ class ProxiedCall(ABC):
         stored = ServerAnswer(self.secrets.mask(self.answer.message), b"")
         error = server_errors.error_of(stored)
         if self.had_no_effect:
-            self.payload = None if error is None else error.encode(errors="replace")  # it may have half a character
+            # The message may contain a lone surrogate.
+            self.payload = None if error is None else error.encode(errors="replace")
             raise NoEffect(self.payload)
         if error is not None:
             may_still_land = "error" in self.answer.message or matches(self.tool.doubtful, error, if_slow=True)
@@ -129,26 +130,25 @@ class ProxiedCall(ABC):
         return self.payload
 
     def _end_waiting(self) -> None:
-        """Note that the fence waits for the server's answer no longer. The server may be ended from now on."""
         self.sent.is_awaited = False
         if not self.waiting_ended.done():
             self.waiting_ended.set_result(None)
 
     @property
     def had_no_effect(self) -> bool:
-        """Whether the server has answered that the call did nothing."""
+        """Whether the server's response shows that the call did nothing."""
         if self.answer is None:
             return False
         return server_errors.had_no_effect(self.answer, self.tool, self.name, self.arguments)
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether the server has answered with a success. The log may still reject it as too late."""
+        """Whether the server reported success. The log may still reject the result as late."""
         return self.answer is not None and server_errors.error_of(self.answer) is None and not self.had_no_effect
 
     @property
     def can_be_undone(self) -> bool:
-        """False if it is known already that the call will be escalated."""
+        """False if it is already certain that aborting the call would escalate it to an operator."""
         if self.run is None:
             return self.tool.has_undo
         if self.run.shares_uuid:
@@ -160,43 +160,40 @@ class ProxiedCall(ABC):
         is_result_lost = self.has_tool_ended and not self.has_succeeded
         return not (is_result_lost and self.tool.needs_result and self.tool.lookup is None)
 
-    # ---- the client's answer ----------------------------------------------------------------------------------------
-
     def tell(self, reply: bytes | str) -> None:
-        """Give the client a line, or an error with this text. A client that has its answer already gets nothing."""
+        """Reply with a line (bytes) or a tool error message (str). Only the first reply is sent."""
         if not self.reply.done():
             self.reply.set_result(self._as_line(reply))
 
     def _as_line(self, reply: bytes | str) -> bytes:
-        """The line for the client. A text becomes an error result of the tool, and a line stays as it is."""
         return (
             model_messages.refusal(self.request, reply, self.session.sender_meta) if isinstance(reply, str) else reply
         )
 
     def line_for(self, answer: Message) -> bytes:
-        """The answer of another request, or the end of a task, as the answer to this request."""
+        """Encode another request's response, or a task's result, under this request's id."""
         if "result" in answer:
             return model_messages.result_line(self.request, answer["result"], self.session.sender_meta)
         return to_line({"jsonrpc": "2.0", "id": self.request["id"], "error": answer.get("error")})
 
     def servers_line(self) -> bytes:
-        """The server's answer for the client. The end of a task has no id, so it gets the id of this request."""
+        """Return the server's original line. A task's result has no id, so it is re-encoded with this request's."""
         assert self.answer is not None
         return self.answer.line if "id" in self.answer.message else self.line_for(self.answer.message)
 
     def not_started(self, why: str, advice: str = "") -> str:
-        """The text if this request has not reached the server."""
         if self.tool.key is None:
             return f"{model_messages.nothing_done(self.name, why)} {advice}".rstrip()
         return model_messages.perhaps_by_another(self.name, why)
 
     def reply_for(self, ended: Ended, read_body: ReadBody) -> bytes | str:
-        """The line or the text for the call's outcome in the log."""
+        """Convert the log's outcome into an argument for `send_reply`."""
         outcome = ended.outcome
         if isinstance(outcome, Committed):
             if self.has_succeeded:
                 return self.servers_line()
-            return self.line_for({"result": read_body(outcome.payload)})  # of a lookup, or of a call with the same key
+            # The result came from a lookup, or from an earlier call with the same key.
+            return self.line_for({"result": read_body(outcome.payload)})
         if self.had_no_effect:
             return self.servers_line()
         if isinstance(outcome, Failed | Cancelled) or (self.run is None and ended.run is not None):
@@ -207,12 +204,12 @@ class ProxiedCall(ABC):
             wait_timeout_ms=int(self.tool.timeout_s * 1000),
         )
         listed = self.session.tools.get(self.name)
-        if listed is not None and listed.is_idempotent and self.tool.key is None:  # the server joins equal calls
+        # The server deduplicates identical calls, so a retry is safe.
+        if listed is not None and listed.is_idempotent and self.tool.key is None:
             facts = replace(facts, joins_equal_call=True, reruns_if_absent=True)
         return model_messages.given_up(self.name, outcome, facts, self._why_it_does_not_count())
 
     def _why_it_does_not_count(self) -> str:
-        """The reason, in words for the model, why the log has not accepted a success of this call."""
         if self.run is None:
             return "an earlier call with the same key was given up"
         if self.is_cancelled:

@@ -1,7 +1,8 @@
-"""A call of a tool with `in_doubt = "finish"`, as its server sees it. It has no deadline, and is never cut off.
+"""A call to a tool with `in_doubt = "finish"`, which runs to completion even if its client stops waiting.
 
-The call stays open in the log until the server answers. Only a cancelled call may never get an answer. `cancellations`
-has the rules for such a call, and this module follows them.
+The call stays open in the log until the server responds. A *repeat* is an identical later call, typically the client's
+retry, which waits for this call's result instead of running. A cancelled call may never get a response, so a timer
+applies the rules in `cancellations` to it.
 """
 
 import asyncio
@@ -32,10 +33,7 @@ _TICK_S = 0.5
 
 
 class FinishingCall(ProxiedCall):
-    """A request that runs to its end, also if its client waits no longer.
-
-    `is_blocking` says whether another call waits for a resource of this one.
-    """
+    """`is_blocking` checks whether another call is waiting for one of this call's resources."""
 
     def __init__(
         self,
@@ -53,17 +51,16 @@ class FinishingCall(ProxiedCall):
         self.place_in_line = place_in_line
         self.came_s = asyncio.get_running_loop().time()
         self.before_sending: Callable[[str], Awaitable[None]] | None = None
-        """Gets the call_id when the call is open. If it gives the client a reply, the call is not sent."""
+        """A hook that receives the call id once the call is open. If it replies to the client, nothing is sent."""
         self.started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done when the server has got the request."""
+        """Resolves when the request is sent to the server."""
         self.repeats: list[FinishingCall] = []
-        """The equal calls that wait for this call's answer."""
         self.is_repeat = False
-        """Whether this call waits for an equal call."""
+        """True while this call is waiting for an identical one."""
         self.is_told_to_wait = False
-        """Whether the model has read that this call is under way, or that its end is not known."""
+        """Whether the model was informed that this call is still running, or that its outcome is unknown."""
         self.has_task_handle = False
-        """Whether the client has got the handle of a task. Then it asks the server for the end."""
+        """Whether the client received an MCP task handle, and so polls the server for the result itself."""
         self.cancellation: Message | None = None
         self.is_cancellation_sent = False
         self._waits_since_s = 0.0
@@ -71,13 +68,13 @@ class FinishingCall(ProxiedCall):
 
     @cached_property
     def digests(self) -> list[str]:
-        """The digests that an equal call may have. The first is stored, and is slow if it covers a secret."""
+        """The digests that identify an identical call. The first is stored, so it uses scrypt if it covers a secret."""
         plain = call_digest(self.name, self.arguments)
         return [plain] if self.secrets.arguments == self.arguments else [slow_digest(self.server.name, plain), plain]
 
     @cached_property
     def delivery(self) -> Delivery:
-        """The outcome that is owed to the client."""
+        """Tracks whether this call's outcome has reached the client."""
         return Delivery(
             self.identity.first_id,
             f"{self.server.name}/{self.name}",
@@ -90,7 +87,7 @@ class FinishingCall(ProxiedCall):
         )
 
     async def pass_through(self) -> None:
-        """The tool is not fenced after all. Send the call in its turn, and let the server answer the client."""
+        """Forward a call that turned out not to need fencing, in order. The response goes straight to the client."""
         await self.place_in_line.wait_for_turn()
         self.place_in_line.leave()
         if not self.reply.done():
@@ -98,8 +95,9 @@ class FinishingCall(ProxiedCall):
             await self.session.pass_on(self.request, self.line)
 
     async def execute(self, bodies: Bodies, running: RunningCall) -> bytes:
-        """Wait for the client's earlier calls to be sent, and run the tool for the core."""
-        if not running.run.tool.finishes:  # the log has no ledgers
+        """Run the tool once the client's earlier calls have been sent."""
+        # On a log without ledgers the runtime cannot finish calls, so extend the deadline instead.
+        if not running.run.tool.finishes:
             running.run.postpone(FINISH_S)
         try:
             if self.before_sending is not None:
@@ -111,9 +109,9 @@ class FinishingCall(ProxiedCall):
         return await super().execute(bodies, running)
 
     async def _ask_server(self, run: Run) -> ServerAnswer:
-        """Send the request, and follow a task to its end. Raises ServerGoneError."""
         assert self.in_core is not None
-        self.in_core.leave_finishing_call()  # only the model sends a request again
+        # Disable the runtime's retries: only the model may resend a request.
+        self.in_core.leave_finishing_call()
         self.delivery.call_id = run.call_id
         self.delivery.arguments = self.bodies[0]
         self.started.set_result(None)
@@ -130,16 +128,17 @@ class FinishingCall(ProxiedCall):
         return answer
 
     def _end_waiting(self) -> None:
-        """Also set the deadline: an answer without a client is late, and a lost request may land for `timeout_s`."""
+        """Also restart the deadline, because a lost request may take effect for another `timeout_s`."""
         if self.run is not None and self.run.tool.finishes:
             self.run.restart(self.tool.timeout_s)
             has_lost_client = self.is_cancelled or self.is_told_to_wait or bool(self.repeats)
             if self.has_succeeded and (has_lost_client or not self.session.presence.reads(self.request["id"])):
+                # Move the deadline into the past, so that a success that missed its client is recorded as late.
                 self.run.postpone(-self.tool.timeout_s - 1)
         super()._end_waiting()
 
     def _show_progress_to_repeats(self, notification: Message) -> None:
-        """Pass the server's progress on to the waiting repeats, because it resets the timeout of many clients."""
+        """Many clients reset their timeout on each progress notification."""
         for repeat in self.repeats:
             token = repeat.meta.get("progressToken")
             if token is not None and not repeat.reply.done():
@@ -147,7 +146,7 @@ class FinishingCall(ProxiedCall):
                 repeat.session.say_soon(to_line(notification | {"params": params}))
 
     async def _follow_task(self, handle: ServerAnswer) -> ServerAnswer:
-        """Give the client the handle, and return the task's end for the log. The server answers for the task."""
+        """Pass an MCP task's handle to the client, and wait for the task's result so that it can be logged."""
         task = ServerTask(self.session, handle)
         self.session.note_task(task.task_id, is_free=True)
         self.has_task_handle = not self.reply.done()
@@ -156,10 +155,7 @@ class FinishingCall(ProxiedCall):
 
     @property
     def had_no_effect(self) -> bool:
-        """Whether the server has answered that the call did nothing.
-
-        The confirmation of a cancellation and the timeout of a bridge do not say that, because the tool may still run.
-        """
+        """Excludes cancellation acknowledgements and upstream timeouts, after which the tool may still be running."""
         if self.answer is None:
             return False
         if cancellations.only_confirms_cancellation(self.answer) or server_errors.is_timeout_of_a_bridge(self.answer):
@@ -168,22 +164,20 @@ class FinishingCall(ProxiedCall):
 
     @property
     def evident_fate(self) -> Fate | None:
-        """The fate that the server's answer proves, whatever the log says. An undo may still remove a success."""
+        """The status that the response proves regardless of the log. A success is final only if there is no undo."""
         if self.had_no_effect:
             return Fate.FAILED
         return Fate.SUCCEEDED if self.has_succeeded and not self.tool.has_undo else None
 
     @property
     def has_only_a_doubtful_error(self) -> bool:
-        """Whether the server itself has answered with an error that leaves the effect in doubt, and no undo follows."""
+        """Whether the server returned an error that leaves the effect in doubt, and no undo will follow."""
         if self.answer is None or self.answer.is_lost or self.tool.has_undo:
             return False
         return not self.has_succeeded and not self.had_no_effect
 
-    # ---- a client that waits no longer ------------------------------------------------------------------------------
-
     def seems_given_up_for(self, later: "FinishingCall") -> bool:
-        """Whether a later call shows that the client has given this one up, although it has sent no cancellation."""
+        """Whether, as `later_call` arrives, the client seems to have dropped this call without cancelling it."""
         if self.reply.done():
             return False
         if not self.session.presence.reads(self.request["id"]):
@@ -192,7 +186,7 @@ class FinishingCall(ProxiedCall):
         return is_same_client and later.came_s - self.came_s >= ONE_TURN_S
 
     def cancel(self, cancellation: Message | None) -> None:
-        """The client waits no longer. A call that has not started never will, and any other runs on."""
+        """Release the client. A call that has started keeps running; any other will never start."""
         if self.reply.done():
             return
         self.is_cancelled = True
@@ -202,7 +196,7 @@ class FinishingCall(ProxiedCall):
 
     @contextmanager
     def repeating(self, first: "FinishingCall | None") -> Iterator[None]:
-        """Mark this call as waiting for an equal one. `first` is that call, if it runs here and this is its retry."""
+        """Mark this call as waiting for an identical one. Pass `original` if this is a retry of a local call."""
         self.is_repeat = True
         self.place_in_line.leave()
         if first is not None:
@@ -216,7 +210,7 @@ class FinishingCall(ProxiedCall):
                 first.take_cancellation_of(self)
 
     def take_cancellation_of(self, repeat: "FinishingCall") -> None:
-        """A repeat of this call waits no longer. If a user has cancelled the repeat, the user means this call."""
+        """Handle a repeat that stopped waiting. A user who cancels the repeat means to cancel this call."""
         if repeat.cancellation is not None and self.reply.done() and not self.is_cancellation_sent:
             params = repeat.cancellation["params"] | {"requestId": self.request["id"]}
             self.cancellation = repeat.cancellation | {"params": params}
@@ -224,12 +218,11 @@ class FinishingCall(ProxiedCall):
             self.restart_patience()
 
     def restart_patience(self) -> None:
-        """Restart the wait for a cancelled call, and do the step that is due."""
         self._waits_since_s = asyncio.get_running_loop().time()
         self._tick()
 
     def _tick(self) -> None:
-        """Do the step that is due for a cancelled call without an answer, and look again shortly."""
+        """Forward the cancellation or stop waiting if either is due, and schedule the next check."""
         if self._ticking is not None:
             self._ticking.cancel()
         if self.cancellation is None or self.run is None or self.waiting_ended.done():

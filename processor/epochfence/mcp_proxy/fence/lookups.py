@@ -1,13 +1,13 @@
-"""Reads the answer of a `lookup` as evidence: the effect is present, absent or unknown.
+"""Classifies the response of a `lookup` tool, which checks whether a call with a lost result took effect.
 
-Words alone decide nothing, because a record may contain "not found", and a server may say it in any language. So the
-proxy also looks up a made-up name. That *control* shows how this server answers when there is nothing.
+Keywords are unreliable: a record may contain "not found", and a server may use any language. So after
+`get_ticket("A1")`, the proxy also looks up a random name. This *control* shows how the server reports a missing object.
 
-1. Absent: the answer matches the control, and it is nothing but a notice or an empty result.
-2. Present: the answer differs from the control, or names the thing even in the control, and cannot be a notice.
-3. Anything else is unknown, and the call is escalated.
+1. Absent: the response matches the control's, and is just a not-found message or an empty result.
+2. Present: it differs from the control's and cannot be a not-found message, or even the control's mentions "A1".
+3. Unknown: anything else. The call is escalated to an operator.
 
-The config's `lookup_absent` replaces these rules, unless it matches only a part of a successful answer.
+A configured `lookup_absent` pattern overrides these rules, unless it matches only part of a successful response.
 """
 
 import json
@@ -27,33 +27,28 @@ _NOTICE = r"(?i)(\w+ ){0,7}(not[ _]?found|(does not|doesn t) exist|no such|no (\
 
 
 class Evidence(Enum):
-    """What is known about an effect."""
-
     PRESENT = auto()
     ABSENT = auto()
     UNKNOWN = auto()
 
 
 class Lookup(NamedTuple):
-    """One call of the lookup tool."""
-
     arguments: dict[str, Any]
     answer: ServerAnswer
 
     @property
     def is_error(self) -> bool:
-        """Whether the server has marked the answer as an error."""
         return error_of(self.answer) is not None
 
     @property
     def text(self) -> str:
-        """The answer's error, its text, or else its data as JSON."""
+        """The error message, the result's text, or else its data as JSON."""
         result = self.answer.result
         return error_of(self.answer) or text_of(result) or json.dumps(result.get("structuredContent") or _media(result))
 
     @property
     def data(self) -> Any:
-        """The text as a JSON object or list. None for any other text."""
+        """The text parsed as a JSON object or array, or None."""
         try:
             parsed = json.loads(self.text)
         except (ValueError, RecursionError):
@@ -61,7 +56,7 @@ class Lookup(NamedTuple):
         return parsed if isinstance(parsed, dict | list) else None
 
     def is_only(self, notice: str) -> bool:
-        """Whether the answer has no more than these words, apart from punctuation and the names that were asked for."""
+        """Whether the entire text matches `pattern`, ignoring punctuation and echoed arguments."""
         text = self.text
         for value in self.arguments.values():
             text = re.sub(rf"(?<!\w){re.escape(str(value))}(?!\w)", " ", text)
@@ -69,12 +64,12 @@ class Lookup(NamedTuple):
 
     @property
     def reads_as_nothing(self) -> bool:
-        """Whether the whole answer is a notice such as "Ticket A1 not found", or JSON without a value."""
+        """True for a message such as "Ticket A1 not found", and for JSON with only empty values."""
         is_empty = self.data is not None and not self.is_error and _is_empty(self.data)
         return is_empty or self.is_only(_BARE_NOTICE) or self.is_only(_NOTICE)
 
     def is_like(self, control: "Lookup") -> bool:
-        """Whether both answers are equal, apart from the names that were asked for and from numbers in prose."""
+        """Whether both responses are equal, ignoring echoed arguments and, outside JSON, numbers."""
         expected = control.text
         for name, made_up in control.arguments.items():
             expected = expected.replace(str(made_up), str(self.arguments[name]))
@@ -83,7 +78,7 @@ class Lookup(NamedTuple):
 
 
 def declared_evidence(absent: str | None, lookup: Lookup) -> Evidence | None:
-    """The evidence that needs no control, or None. `absent` is the config's `lookup_absent`."""
+    """Classify a response by the configured `lookup_absent` pattern. Return None if a control is needed."""
     answer = lookup.answer
     if never_ran(answer) or answer.is_lost or answer.result.get("resultType") == "input_required":
         return Evidence.UNKNOWN
@@ -92,7 +87,8 @@ def declared_evidence(absent: str | None, lookup: Lookup) -> Evidence | None:
     text = error_of(answer) or text_of(answer.result)
     if not matches(absent, text, if_slow=True):
         return Evidence.UNKNOWN if lookup.is_error else Evidence.PRESENT
-    if not matches(absent, text):  # the pattern is too slow
+    # The two matches disagree only if the pattern timed out.
+    if not matches(absent, text):
         return Evidence.UNKNOWN
     if lookup.is_error or matches(absent, text, whole=True):
         return Evidence.ABSENT
@@ -100,7 +96,7 @@ def declared_evidence(absent: str | None, lookup: Lookup) -> Evidence | None:
 
 
 def compared_evidence(lookup: Lookup, control: Lookup | None, *, matches_config: bool) -> Evidence:
-    """The evidence by the module's rules. `control` is None if no name can be made up, as for a list."""
+    """Apply the rules in the module docstring. `control` is None if no argument can be randomized."""
     if control is None or (control.is_error and not says_nothing_is_there(control.text)):
         return _without_control(lookup, matches_config=matches_config)
     if lookup.is_like(control):
@@ -113,7 +109,8 @@ def compared_evidence(lookup: Lookup, control: Lookup | None, *, matches_config:
         return Evidence.UNKNOWN
     if lookup.data is not None:
         is_a_record = _shape(lookup.data) != _shape(control.data) and not _is_empty(lookup.data)
-        if control.data is None and "[]" in lookup.text:  # it may be an empty page of a folder that the control lacks
+        # This may be an empty listing of a container that exists, whereas the control's container does not.
+        if control.data is None and "[]" in lookup.text:
             is_a_record &= all(str(name) in lookup.text for name in lookup.arguments.values())
     else:
         is_a_record = not says_nothing_is_there(lookup.text)
@@ -121,7 +118,7 @@ def compared_evidence(lookup: Lookup, control: Lookup | None, *, matches_config:
 
 
 def _without_control(lookup: Lookup, *, matches_config: bool) -> Evidence:
-    """Without a control, a notice must be bare, or the config must declare it."""
+    """Without a control, only a bare "not found" or the configured pattern proves absence."""
     if matches_config or lookup.is_only(_BARE_NOTICE):
         return Evidence.ABSENT
     if lookup.is_error or lookup.reads_as_nothing or says_nothing_is_there(lookup.text):
@@ -130,7 +127,7 @@ def _without_control(lookup: Lookup, *, matches_config: bool) -> Evidence:
 
 
 def _names_the_thing(lookup: Lookup, control: Lookup) -> bool:
-    """Whether the control's answer has the real name. It was not asked for that, so the server has stored it."""
+    """The control request did not contain the real name, so a server that returns it must have stored it."""
     names = [str(value) for key, value in lookup.arguments.items() if control.arguments[key] != value]
     if control.is_error or (control.data is None and control.reads_as_nothing):
         return False
@@ -138,7 +135,6 @@ def _names_the_thing(lookup: Lookup, control: Lookup) -> bool:
 
 
 def _media(result: dict[str, Any]) -> list[Any]:
-    """The parts of a result that are no text, such as images."""
     return [part for part in result.get("content") or [] if part != {"type": "text", "text": ""}]
 
 
@@ -147,7 +143,7 @@ def _is_empty(data: Any) -> bool:
 
 
 def _shape(data: Any) -> Any:
-    """The fields of a JSON value, and whether each is empty. Request ids and times do not change it."""
+    """Reduce JSON to its keys and whether each value is empty, so that request ids and timestamps are ignored."""
     if isinstance(data, dict):
         return {name: _shape(value) for name, value in data.items()}
     return bool(data)

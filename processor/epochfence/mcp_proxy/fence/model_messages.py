@@ -1,4 +1,8 @@
-"""The proxy's texts for a model. `calls.advice` has the rules for them."""
+"""The messages that the MCP proxy shows to a model, following the rules in `calls.advice`.
+
+Most are returned as tool errors. A *notice* is appended to a tool's result instead. The `format_*_outcome` functions
+return sentence fragments that complete "The earlier call ...".
+"""
 
 import json
 from typing import Any
@@ -18,18 +22,15 @@ _ARGUMENT_CHARACTERS = 300
 
 
 def nothing_done(tool: str, why: str) -> str:
-    """The text for a call whose tool was never started."""
     return f"{tool} was not started: {why}. Nothing was done."
 
 
 def perhaps_by_another(tool: str, why: str) -> str:
-    """The text for a call with a key that was not started, while an earlier call with this key may still run."""
     earlier = "An earlier call with the same key may still be running"
     return f"{tool} was not started by this call: {why}. {earlier}. {_REPEAT_UNCHANGED}"
 
 
 def perhaps_another_account(tool: str, why: str) -> str:
-    """The text for a call whose key was used by a client that may or may not have the same account."""
     return (
         f"{tool} was not started: {why}. It is not known whether both have one account; `account` in the fence's "
         f"config can say it for later calls. {_DO_NOT_REPEAT}"
@@ -37,27 +38,24 @@ def perhaps_another_account(tool: str, why: str) -> str:
 
 
 def given_up(tool: str, state: GivenUp, facts: CallFacts, cause: str | None = None) -> str:
-    """The text for a call whose success the log has not accepted."""
     return f"{describe_failure(tool, state, facts, cause)} {describe_advice(state, facts)}"
 
 
 def not_recorded(tool: str) -> str:
-    """The text for a call whose tool has run, while the log has not decided it."""
+    """Describe a call whose tool ran, but which the log has not decided."""
     return f"It is not known yet whether {tool} counts as done: the fence does not answer. {_DO_NOT_REPEAT}"
 
 
 def forgotten(tool: str) -> str:
-    """The text for a call that the log does not know any more."""
     return f"It is not known whether {tool} counts as done: the fence has forgotten the call. {_DO_NOT_REPEAT}"
 
 
 def under_way(tool: str) -> str:
-    """The text for a call that runs on."""
     return f"{tool} is still under way, and its outcome is not known yet. {_REPEAT_UNCHANGED} {NO_FOLLOW_UP}"
 
 
 def not_repeated(tool: str, *, has_key: bool) -> str:
-    """The text for the repeat of a call whose effect is not known. A key stays taken until that call is resolved."""
+    """Reject a repeat of a call with an unknown effect. A key stays in use until that call is resolved."""
     facts = f"{tool} was not run again: the server has not said whether an equal, earlier call took effect."
     if has_key:
         return f"{facts} {_DO_NOT_REPEAT}"
@@ -69,7 +67,6 @@ def not_repeated(tool: str, *, has_key: bool) -> str:
 
 
 def repeated_answer_note(tool: str, *, is_of_this_client: bool) -> str:
-    """The note beside the first call's answer, for a call that has repeated it."""
     where = "" if is_of_this_client else ", in another session, so state that a server keeps in memory may be gone"
     return (
         f"[epochfence] This is the answer of an equal, earlier call of {tool}, whose answer seemed lost. The tool has "
@@ -78,7 +75,7 @@ def repeated_answer_note(tool: str, *, is_of_this_client: bool) -> str:
 
 
 def not_a_retry(tool: str, age_s: float, outcome: str | None) -> str:
-    """The text for a repeat that may be meant as a new call. `outcome` is None if it may be of another account."""
+    """Reject a repeat that may be meant as a new call. `outcome` is None if the accounts may differ."""
     if outcome is None:
         earlier = "by a client with another environment, which may be yours. It has left without the answer."
     else:
@@ -90,7 +87,6 @@ def not_a_retry(tool: str, age_s: float, outcome: str | None) -> str:
 
 
 def note(tool: str, arguments: object, outcome: str) -> str:
-    """The note about a call whose outcome the model has not read."""
     shown = "" if arguments is None else json.dumps(arguments, ensure_ascii=False)
     if len(shown) > _ARGUMENT_CHARACTERS:
         shown = shown[:_ARGUMENT_CHARACTERS] + "…"
@@ -98,35 +94,31 @@ def note(tool: str, arguments: object, outcome: str) -> str:
 
 
 def has_succeeded(result: dict[str, Any]) -> str:
-    """The outcome of a call with this result."""
     answer = text_of(result) or json.dumps(result.get("structuredContent", "no text"))
     return f"has succeeded, and its effect is kept, so it needs no retry. Its answer was: {answer[:EXCERPT_CHARACTERS]}"
 
 
 def is_in_doubt(*, is_idempotent: bool) -> str:
-    """The outcome of a call whose effect is not known."""
     advice = _REPEAT_UNCHANGED if is_idempotent else _CHECK_FIRST
     return f"is in doubt: the server has not said whether it took effect, and it may still do so. {advice}"
 
 
 def has_failed(error: bytes | None) -> str:
-    """The outcome of a call that has no effect."""
     reason = f": {error.decode(errors='replace')}" if error else "."
     return f"has failed without an effect, so it may be made again{reason}"
 
 
 def error_result(words: str) -> dict[str, Any]:
-    """An error result of the tool with this text. Models read such results."""
+    """Build a tool-level error, which clients show to the model."""
     return {"content": [{"type": "text", "text": words}], "isError": True}
 
 
 def refusal(request: Message, words: str, sender_meta: dict[str, Any]) -> bytes:
-    """The line that answers a request with an error result of the tool. `sender_meta` is as for `result_line`."""
     return result_line(request, error_result(words), sender_meta)
 
 
 def result_line(request: Message, result: dict[str, Any], sender_meta: dict[str, Any]) -> bytes:
-    """The answer to a request. `sender_meta`: the sender's data in `_meta`, if the client uses protocol 2026-07-28."""
-    if sender_meta:  # protocol 2026-07-28 has types of results
+    """Encode a JSON-RPC response. `sender_meta` is non-empty only for clients of MCP 2026-07-28."""
+    if sender_meta:
         result = {"resultType": "complete", **result}
     return to_line({"jsonrpc": "2.0", "id": request["id"], "result": result})

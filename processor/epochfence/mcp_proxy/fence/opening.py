@@ -1,4 +1,9 @@
-"""Gives a client's request to the core: its body for the log, its identity, its resources and its function."""
+"""Converts an MCP request into a `Request` for the call runtime, and runs it.
+
+A `Request` needs a *body* (the arguments and metadata stored in the log), an identity (unique, or derived from the
+tool's deduplication `key`), the resources to lock, and a function that calls the server. If the tool has a `before`
+reader, the *old state* that it returns is stored for the undo, in a ledger (an append-only list in the log).
+"""
 
 import asyncio
 import itertools
@@ -31,11 +36,11 @@ from epochfence.system.tasks import RunningTasks, first_of
 from epochfence.wire.jsonl import canonical_json
 
 _ESCAPED = 6
-"""In a ledger, a character of the old state may take this many bytes."""
+"""JSON escaping in a ledger entry can turn one character into six bytes."""
 
 
 def why_key_is_unfit(call: ProxiedCall) -> str | None:
-    """The reason if the config gives the call a key, and the request has no valid value for it."""
+    """Return a message if the tool has a `key`, but the request has no valid value for it."""
     key = _key_of(call)
     if key is MISSING:
         return f"it needs {call.tool.key}, which tells it from others"
@@ -45,15 +50,12 @@ def why_key_is_unfit(call: ProxiedCall) -> str | None:
 
 
 def _key_of(call: ProxiedCall) -> object:
-    """The value of the config's `key` in this request. None if the tool has no key, and MISSING if the value lacks."""
+    """Return the key's value, None if the tool has no key, or MISSING if the request omits it."""
     return None if call.tool.key is None else fill(call.tool.key, {"arguments": call.arguments, "meta": call.meta})
 
 
 class CallOpener:
-    """Opens calls for as long as one connection to the log lasts.
-
-    `daemon`: this daemon's name in the log. `on_tool_end` gets each call whose tool has started, after the tool's end.
-    """
+    """Opens calls on one log connection. `on_tool_finished` is invoked for each call that reached the server."""
 
     def __init__(
         self,
@@ -72,10 +74,10 @@ class CallOpener:
         process_name = secrets.token_hex(4)
         self._request_names = (f"{process_name}-{number}" for number in itertools.count())
         self._last_session_with_key: WeakValueDictionary[str, Session] = WeakValueDictionary()
-        """The name of an account -> its session that has used a key last."""
+        """The session that most recently made a keyed call, for each account."""
 
     async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
-        """Run a call in the core, and return its outcome. Raises PerhapsRepeatedError and the core's errors."""
+        """Run a call and return its result. Raises PerhapsRepeatedError and the runtime's errors."""
         account = call.session.account
         body = values_of_request(call.tool, call.secrets.arguments, call.meta)
         body |= {"by": self._daemon, "request": next(self._request_names)}
@@ -103,7 +105,7 @@ class CallOpener:
         return ended
 
     def _masked_body(self, call: ProxiedCall, stored: bytes | None) -> Values:
-        """An earlier call's body, to compare with this call. An earlier release or config may have masked less."""
+        """Decode an earlier call's body for comparison. An older release or config may have masked fewer secrets."""
         body = self._bodies.whole(stored)
         if "arguments" in body and body["arguments"] != call.secrets.arguments:
             listed = call.session.tools.get(call.name)
@@ -111,12 +113,13 @@ class CallOpener:
         return body
 
     async def _end_repetition(self, call: ProxiedCall, identity: AccountKey, earlier: Standing) -> None:
-        """Raises PerhapsRepeatedError, so that a client learns nothing of a call that may be another account's."""
-        await self._bodies.note_call(earlier.call_id, *call.bodies)  # a repetition has its own arguments
+        """Raise PerhapsRepeatedError rather than reveal an earlier call that may belong to another account."""
+        # The duplicate has its own body files, which should expire with the earlier call.
+        await self._bodies.note_call(earlier.call_id, *call.bodies)
         await identity.require_same_environment(self._calls.log, earlier)
 
     async def _is_in_use(self, server: ServerConfig, account: str) -> bool:
-        """Whether a client of an account is connected with a token that works. Only a URL can refuse a token."""
+        """Whether the account has a connected client with a valid token. Only HTTP servers can reject a token."""
         session = self._last_session_with_key.get(account)
         if session is None or not session.has_client:
             return False
@@ -129,7 +132,6 @@ class CallOpener:
         return not answer.never_ran
 
     async def _run_as(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: Values) -> Ended:
-        """Build the core's request for a call with this identity, and run it."""
         bodies = [body, body | {"account": None}]  # a call of version 0.2.0 has no account
         targets = [core_terms.undo_target(call.tool, variant) for variant in bodies]
         request = Request(tool, await self._for_log(call, body), partial(self._execute, call), identity)
@@ -143,7 +145,7 @@ class CallOpener:
         except LedgersUnavailableError:
             if call.tool.resource:
                 raise
-        # The processor is held at rules without ledgers. As in version 0.2.0, the old state goes into the arguments.
+        # The processor is pinned to rules without ledgers. As in 0.2.0, store the old state with the arguments.
         request.tool = replace(tool, in_doubt="undo")
         request.resources = call.resources = []
         request.before = None
@@ -151,7 +153,7 @@ class CallOpener:
         return await self._run_when_free(call, request)
 
     async def _run_when_free(self, call: ProxiedCall, request: Request) -> Ended:
-        """Run a request, however long it must wait for earlier calls. The proxy has its own limit for that wait."""
+        """Retry for as long as earlier calls block the request. `ProxyFence` enforces the timeout."""
         while True:
             started = self._calls.start(request)
             call.in_core = started.call
@@ -161,17 +163,15 @@ class CallOpener:
                 continue
 
     async def _with_old_state(self, call: ProxiedCall, body: Values, share: int) -> bytes:
-        """Read the old state, and return it for the log together with `body`, in one `share`-th of the log's limit."""
         return await self._for_log(call, body | await call.read_old_state(), share)
 
     async def _for_log(self, call: ProxiedCall, body: Values, share: int = 1) -> bytes:
-        """Turn values into a body that takes at most one `share`-th of the log's room, and note it for the call."""
         for_log = await self._bodies.for_log(body, share)
         call.bodies.append(for_log)
         return for_log
 
     async def _execute(self, call: ProxiedCall, running: RunningCall) -> bytes:
-        """Run the tool for the core. If the proxy stops waiting for a cancelled call, the try ends in doubt."""
+        """Run the tool for the runtime. If the proxy stops waiting for a cancelled call, the attempt ends in doubt."""
         if call.tool.in_doubt == "undo":
             return await self._serve(call, running)
         serving = asyncio.create_task(self._serve(call, running))
@@ -185,7 +185,7 @@ class CallOpener:
         raise ToolError
 
     async def _serve(self, call: ProxiedCall, running: RunningCall) -> bytes:
-        """Let the server run the tool. The files of large bodies are tied to the call, so that they end with it."""
+        """Call the server, and link any spilled body files to the call so that they expire with it."""
         try:
             await self._bodies.note_call(running.call_id, *call.bodies)
             answer = await call.execute(self._bodies, running)

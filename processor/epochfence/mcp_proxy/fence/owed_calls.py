@@ -1,4 +1,4 @@
-"""The calls of a daemon that are not over, in a file for `status`. The log has the truth, but it may not answer."""
+"""The daemon's snapshot file of unfinished calls, which lets `mcp status` work while the log is unavailable."""
 
 import json
 from contextlib import suppress
@@ -9,7 +9,7 @@ from epochfence.mcp_proxy.state_directory import DaemonFiles
 
 
 class Owed(NamedTuple):
-    """A call that is not over. `waits`: the sentence that says what its undo waits for."""
+    """An unfinished call. `waits` describes what its undo is waiting for. The field names appear in JSON output."""
 
     call_id: str
     tool: str
@@ -18,7 +18,7 @@ class Owed(NamedTuple):
 
 
 def owed_in(files: DaemonFiles) -> list[Owed]:
-    """The calls that are not over by the daemon's file, or else by the notes of version 0.2.0. The daemon may run."""
+    """Read the snapshot, falling back to the call journal of 0.2.0. Safe while the daemon is running."""
     with suppress(OSError, ValueError, TypeError):
         return [Owed(*fields) for fields in json.loads(files.owed.read_text("utf-8"))]
     return [Owed(call_id, *call) for call_id, call in ReleasedNotes(files.folder).not_over.items()]

@@ -1,4 +1,15 @@
-"""The fence of one config. It holds the connection to the log, and gives each call of a fenced tool to the core."""
+"""Connects the MCP proxy's client sessions to the call runtime (`Calls`) and its log.
+
+The daemon runs one `ProxyFence` per config. Sessions pass it each `tools/call` for which `is_fenced` is true. The
+tool's `in_doubt` setting selects how the call is handled:
+
+- "undo": an `UndoableCall` is aborted and undone if it times out or is cancelled.
+- "finish": a `FinishingCall` runs to completion. If its client missed the result, a *repeat* (an identical call) gets
+  it, or it is appended to a later result as a notice.
+
+A *body* is a call's arguments or result as stored in the log. `call.run` is None until the request is sent to the
+server.
+"""
 
 import asyncio
 import json
@@ -50,17 +61,16 @@ log = Log()
 _CONNECT_AGAIN_S = 2
 _DELETE_EVERY_S = 3_600
 _KEEP_TRYING_MS = 900_000
-"""For an undo that keeps failing, a daemon without clients stays this long."""
+"""How long a daemon without clients stays alive to retry a failing undo."""
 _NOTE_EVERY_S = 0.5
 _CATCH_UP_S = 5.0
-"""If the log does not answer, a client's first call that only reads must still go on."""
+"""A client's first call may be read-only, and must then proceed even if the log is unavailable."""
 _EXPLAIN_S = 2.0
-"""The longest time for asking the log which call is in the way of another."""
 
 
 @dataclass
 class _AlertCommand:
-    """The config's `on_attention`. Only daemons with the same command share an alert."""
+    """Runs the configured `on_attention` command. Alerts are deduplicated only among daemons with the same command."""
 
     command: str | None = None
 
@@ -70,10 +80,10 @@ class _AlertCommand:
 
 
 class ProxyFence(SessionFence):
-    """The fence for all clients of a config. `run` it in a task.
+    """The fence shared by all clients of a config. Start `run` as a task.
 
-    `session_for` gives a session for an undo whose own server has ended. `settings`: of the log. The default is
-    `load_settings()`.
+    `get_undo_session` provides a session for an undo whose original server has exited. `settings` selects the log, and
+    defaults to `load_settings()`.
     """
 
     def __init__(
@@ -86,16 +96,16 @@ class ProxyFence(SessionFence):
         self._name = files.daemon_name()
         self._undoer: Undoer | None = None
         self._tools: dict[str, PausingTool] = {}
-        """The tools as the core knows them, by their names in the log."""
+        """The runtime's tool definitions, keyed by `<server>/<tool>`."""
         self._other_tools = set(unconfigured_tools.stored_names(files.other_tools))
         self._finishing = Finishing(self._read_body)
         self._preparing: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
         self._prepared: WeakSet[Session] = WeakSet()
         self._order = CallOrder()
         self._unanswered: dict[tuple[Session, object], ProxiedCall] = {}
-        """The calls whose clients wait, by their sessions and ids."""
+        """Keyed by session and JSON-RPC request id."""
         self._at_servers: set[ProxiedCall] = set()
-        """The calls that are given to the core, until their tools have ended or will never start."""
+        """Calls submitted to the runtime whose tools are running or may still start."""
         self._tasks = RunningTasks()
         self._ready = asyncio.Event()
         self._leaving = asyncio.Event()
@@ -104,10 +114,10 @@ class ProxyFence(SessionFence):
         self._all_clear = _AlertCommand()
         self.take(config)
 
-    # ---- open and close ---------------------------------------------------------------------------------------------
+    # ---- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Hold the fence until `leave` is called. If the log cannot be reached, retry."""
+        """Serve calls until `stop` is called, reconnecting to the log after errors."""
         while not self._leaving.is_set():
             try:
                 await self._hold()
@@ -117,7 +127,7 @@ class ProxyFence(SessionFence):
                 await wait_for_event(self._leaving, _CONNECT_AGAIN_S)
 
     async def _hold(self) -> None:
-        """Connect to the log, take up what an earlier daemon has left, and serve calls until the fence is left."""
+        """Connect to the log, recover the previous daemon's calls, and serve until stopped."""
         server = self.config.server.name
         notes = await in_thread(ReleasedNotes, self._files.folder)
         async with connect(self._settings) as connection:
@@ -155,11 +165,10 @@ class ProxyFence(SessionFence):
                     await end_tasks(list(deleting))
 
     def _read_body(self, body: bytes | None) -> dict[str, Any]:
-        """The whole body for these bytes of the log, also if it is stored in a file."""
         return self._bodies.whole(body)
 
     async def _delete_forgotten_bodies(self) -> None:
-        """Once an hour, delete the files of large bodies whose calls the log has forgotten. Runs until cancelled."""
+        """Periodically delete the spilled bodies of calls that have expired from the log."""
 
         def is_unfinished(call_id: str) -> bool:
             return any(own_or_undo in self._calls.unfinished.calls for own_or_undo in (call_id, undo_id(call_id)))
@@ -175,7 +184,7 @@ class ProxyFence(SessionFence):
             await asyncio.sleep(_DELETE_EVERY_S)
 
     async def _note_owed_calls(self) -> None:
-        """Keep the file for `status` up to date, until the fence is left."""
+        """Keep the file that `mcp status` reads up to date."""
         written = None
         while not self._leaving.is_set():
             owed = self._update_owed_calls()
@@ -186,7 +195,7 @@ class ProxyFence(SessionFence):
             await wait_for_event(self._leaving, _NOTE_EVERY_S)
 
     def _update_owed_calls(self) -> list[Owed]:
-        """The calls that are not over. One that has just opened is left out, so that quick calls cost no write."""
+        """List unfinished calls and prune resolved undos. New calls are omitted, so that fast ones cost no write."""
         assert self._undoer is not None
         why_it_waits = {}
         for call_id, waiting in list(self._undoer.waiting.items()):
@@ -201,16 +210,15 @@ class ProxyFence(SessionFence):
         ]
 
     def leave(self) -> None:
-        """Let `run` end. Call this when the fence is idle."""
+        """Make `run` return. Call this only when the fence is idle."""
         self._leaving.set()
 
     async def wait_until_held(self) -> None:
-        """Wait until fenced calls can be opened."""
         await self._ready.wait()
 
     @property
     def is_idle(self) -> bool:
-        """Whether no call is open, and none is being undone here."""
+        """Whether this daemon has no open calls and no undos in progress."""
         if self._tasks:
             return False
         if not self._ready.is_set():
@@ -218,10 +226,10 @@ class ProxyFence(SessionFence):
         return self._calls.is_idle and not any(map(self._is_being_undone, self._calls.unfinished))
 
     def _is_being_undone(self, call: UnfinishedCall) -> bool:
-        """Whether the undo of this call needs the daemon to stay.
+        """Whether the daemon must stay alive for this call's undo.
 
-        An undo that waits for a client does not, because that client starts the next daemon. An undo that keeps failing
-        needs it only for `_KEEP_TRYING_MS`.
+        It need not for an undo that is waiting for a client, because that client will start a new daemon. A failing
+        undo keeps it alive only for `_UNDO_RETRY_WINDOW_MS`.
         """
         assert self._undoer is not None
         for call_id, undo in self._undoer.waiting.items():
@@ -232,14 +240,14 @@ class ProxyFence(SessionFence):
         return not call.is_escalated or self._calls.log.now_ms() < call.given_up_ms + _KEEP_TRYING_MS
 
     async def until_ended(self, session: Session, within_s: float) -> None:
-        """Wait `within_s` for the running tools of a client that has gone, and longer while a repeat waits for one."""
+        """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a repeat awaits one."""
         while late := [call for call in self._at_servers if call.session is session and call.sent.is_awaited]:
             await asyncio.wait([call.waiting_ended for call in late], timeout=within_s)
             if not any(isinstance(call, FinishingCall) and call.repeats for call in late):
                 return
             within_s = max(within_s, 1)
 
-    # ---- the tools --------------------------------------------------------------------------------------------------
+    # ---- tool registration -------------------------------------------------------------------------------------------
 
     def take(self, config: Config) -> None:
         """Use this config for new calls, and to undo all open calls."""
@@ -252,13 +260,11 @@ class ProxyFence(SessionFence):
                 self._calls.register(tool)
 
     def _tools_of(self, config: Config) -> dict[str, PausingTool]:
-        """The fenced tools for the core, by their names in the log: those of the config, and those without a table."""
         tables = dict.fromkeys(self._other_tools, config.default_table) | config.tools
         tools = [self._tool(config, name, table) for name, table in tables.items()]
         return {tool.name: tool for tool in tools}
 
     def _tool(self, config: Config, name: str, table: ToolConfig) -> PausingTool:
-        """A tool of the config in the terms of the core."""
         undoer = self._undoer
         assert undoer is not None, "the log is connected"
         return PausingTool(
@@ -272,24 +278,25 @@ class ProxyFence(SessionFence):
         )
 
     def _register_if_new(self, call: ProxiedCall) -> PausingTool:
-        """Return the call's tool for the core. A tool without a table is registered at its first call."""
+        """Return the call's runtime tool, registering an unconfigured tool on first use."""
         name_in_log = f"{self.config.server.name}/{call.name}"
         if call.name not in self.config.tools and call.name not in self._other_tools:
             unconfigured_tools.store_name(self._files.other_tools, call.name)
             self._other_tools.add(call.name)
-            self._tools.pop(name_in_log, None)  # it may be that of a table which the config no longer has
+            # Drop any stale definition from a previous config.
+            self._tools.pop(name_in_log, None)
         if name_in_log not in self._tools:
             self._tools[name_in_log] = self._tool(self.config, call.name, call.tool)
             self._calls.register(self._tools[name_in_log])
         return self._tools[name_in_log]
 
-    # ---- what a session asks ----------------------------------------------------------------------------------------
+    # ---- SessionFence interface --------------------------------------------------------------------------------------
 
     def is_fenced(self, session: Session, tool: str) -> bool:
-        """Whether the session must give a call of this tool to the fence.
+        """Whether the session must route a call to this tool through `call`.
 
-        The fence also gets a call that may only read: if it must not overtake an earlier call, or is the session's
-        first. It gets an unfenced write if that may come between a call and its repeat.
+        This includes some calls that are then just forwarded: a session's first call, a call that would overtake an
+        earlier one, and an unfenced write that may come between a call and its repeat.
         """
         if tool in self.config.tools or self._order.has_unsent_calls(session):
             return True
@@ -302,7 +309,7 @@ class ProxyFence(SessionFence):
         return unconfigured_tools.may_have_effect(session, tool)
 
     async def call(self, session: Session, request: Message, line: bytes) -> bytes | None:
-        """Run a call, and return the line for its client. The call may go on after that."""
+        """Run a call and return the encoded response. The call may keep running afterwards."""
         call = self._new_call(session, request, line)
         self._finishing.recipients.note_new_request(session, request["id"])
         self._unanswered[session, request["id"]] = call
@@ -316,19 +323,20 @@ class ProxyFence(SessionFence):
                 deciding.cancel()
 
     def _new_call(self, session: Session, request: Message, line: bytes) -> ProxiedCall:
-        """The object for a request, by its tool's `in_doubt`. A finishing call joins the line."""
         table = self.config.tools.get(request["params"]["name"], self.config.default_table)
         if table.in_doubt == "undo":
             return UndoableCall(session, request, line, table, self.config.server, lambda: self._calls)
         place_in_line = self._order.line_up(session)
         if table.resource or table.before or table.has_undo:
-            place_in_line.leave()  # it may wait long for another call, and later calls must not wait with it
+            # This call may be blocked for a long time, and must not delay the session's later calls.
+            place_in_line.leave()
         return FinishingCall(session, request, line, table, self.config.server, self._is_blocking, place_in_line)
 
     def cancel(self, session: Session, request_id: object, cancellation: Message | None) -> None:
-        """The client waits for a request no longer. `cancellation` is its message, or None if it has gone."""
+        """Handle the client's cancellation message, or its disconnect if `cancellation` is None."""
         self.note_reading(session, request_id, reads=False)
-        if cancellation is None:  # its model gets no answer of this reply
+        # After a disconnect, the model sees no result of its current batch of calls, nor their notices.
+        if cancellation is None:
             self._finishing.recipients.drop_unread_notes(session)
         call = self._unanswered.get((session, request_id))
         if call is not None:
@@ -337,25 +345,25 @@ class ProxyFence(SessionFence):
             self._finishing.note_left(call)
 
     def note_reading(self, session: Session, request_id: object, *, reads: bool) -> None:
-        """The stream of a request has broken off, or was resumed. Its answer may be sent already."""
+        """Record that a request's response stream was interrupted or resumed."""
         self._finishing.recipients.note_reading(session, request_id, reads=reads)
 
     def add_notes(self, session: Session, request_id: object, line: bytes) -> bytes:
-        """Returns a tool's answer, with notes on the finished calls whose ends the model has not read."""
+        """Return the response line with notices about outcomes that the model has not seen."""
         return self._finishing.add_notes(session, request_id, line)
 
     async def earlier_task(self, session: Session, task_id: str) -> EarlierTask | None:
-        """A task of an earlier daemon or token, as the log has decided it. None if the server's own answer is right."""
+        """Recover an MCP task of a previous daemon or token from the log. None lets the server respond."""
         if all(table.in_doubt == "finish" for table in self.config.tools.values()):
             return None
         async with timeout(DECISION_S):
             await self._ready.wait()
             return await earlier_task(self._calls, self.config.server, session, task_id, self._read_body)
 
-    # ---- a call -----------------------------------------------------------------------------------------------------
+    # ---- call handling -----------------------------------------------------------------------------------------------
 
     async def _decide(self, call: ProxiedCall) -> None:
-        """Bring a call to its end, and tell its client. An error becomes a text for the model."""
+        """Run a call and reply to its client, converting exceptions into messages for the model."""
         try:
             if self.config.finishes:
                 await self._prepare(call.session, call.name)
@@ -385,7 +393,7 @@ class ProxyFence(SessionFence):
                 self._at_servers.discard(call)
 
     async def _prepare(self, session: Session, tool: str) -> None:
-        """Before a session's first call, read its server's tools and the pending outcomes. Calls keep their order."""
+        """Load the server's tools and undelivered outcomes once per session. The lock keeps calls in order."""
         async with self._preparing.setdefault(session, asyncio.Lock()):
             if session in self._prepared:
                 return
@@ -398,12 +406,12 @@ class ProxyFence(SessionFence):
             self._prepared.add(session)
 
     def _note_write(self, call: ProxiedCall) -> None:
-        """Note a call that is not finished, because it may lie between two that are."""
+        """Record an undoable or unfenced write, because a repeat that follows it no longer counts as a retry."""
         if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
             self._finishing.recipients.note_write(call.session, "", self._finishing.running)
 
     async def _finish(self, call: FinishingCall) -> None:
-        """Pass on a call that only reads, answer a repeat, and run any other call to its end."""
+        """Forward a call that needs no fencing, reply to a repeat, or run the call to completion."""
         may_write = unconfigured_tools.may_have_effect(call.session, call.name)
         if call.name not in self.config.tools and (self.config.server.other_tools == "pass" or not may_write):
             self._note_write(call)
@@ -421,25 +429,20 @@ class ProxyFence(SessionFence):
                 core.cancel()
 
     async def _run_in_core(self, call: ProxiedCall) -> Ended:
-        """Wait until the log is read, and run the call in the core. Returns its outcome in the log."""
         await self._ready.wait()
         self._at_servers.add(call)
         return await self._opener.run(call, self._register_if_new(call), self.config.server)
 
     def _take_tool_end(self, call: ProxiedCall) -> None:
-        """Note that a call's tool has ended. Its answer may correct what the model was told."""
+        """A late response may correct an outcome that was already reported to the model."""
         self._at_servers.discard(call)
         if isinstance(call, FinishingCall) and call.delivery.ended.done() and call.evident_fate is not None:
             self._finishing.deliveries.resolve(call.delivery, call.evident_fate, call.payload)
 
-    # ---- a call that does not start ---------------------------------------------------------------------------------
+    # ---- start timeouts ----------------------------------------------------------------------------------------------
 
     def _refuse_later(self, call: ProxiedCall, deciding: "asyncio.Task[None]") -> None:
-        """Refuse the call if it has not reached its server after `timeout_s`.
-
-        Its wait for earlier calls has no other limit. `deciding` is the task that works on the call, and `call.run` is
-        set when the call is sent.
-        """
+        """Reject the call unless it is sent within `timeout_s`. Nothing else limits its wait for earlier calls."""
 
         def look() -> None:
             if call.run is None and not call.reply.done():
@@ -449,7 +452,10 @@ class ProxyFence(SessionFence):
         deciding.add_done_callback(lambda _: timer.cancel())
 
     async def _refuse_if_blocked(self, call: ProxiedCall, deciding: "asyncio.Task[None]") -> None:
-        """Tell a client why its call has not started. A finishing call waits on for a call that is still wanted."""
+        """Reject a call that has not started, and explain why.
+
+        A finishing call keeps waiting if it is a repeat, or if a client is still waiting for the call that blocks it.
+        """
         if isinstance(call, FinishingCall):
             is_behind_a_wanted_call = any(not other.reply.done() for other in self._running_in_the_way(call))
             if call.is_repeat or is_behind_a_wanted_call:
@@ -461,7 +467,6 @@ class ProxyFence(SessionFence):
             deciding.cancel()
 
     async def _why_not_started(self, call: ProxiedCall) -> str:
-        """The reason, in words for the model, why a call has not reached its server yet."""
         if not self._ready.is_set():
             return f"the fence cannot be reached: {self._why_not_ready}"
         if call.is_reading_old_state:
@@ -475,7 +480,7 @@ class ProxyFence(SessionFence):
             return resources.UNKNOWN_BLOCKER
 
     async def _calls_in_the_way(self, call: ProxiedCall) -> list[str]:
-        """The call_ids that a call may be waiting for: by its key, its resources, or the target of its undo."""
+        """Return the ids of calls that share this call's key, resources or undo target."""
         call_ids = [other.run.call_id for other in self._running_in_the_way(call) if other.run is not None]
         if call.in_core is not None and call.in_core.call_id is not None:
             call_ids.append(call.in_core.call_id)
@@ -487,9 +492,8 @@ class ProxyFence(SessionFence):
         return call_ids
 
     def _running_in_the_way(self, call: ProxiedCall) -> list[ProxiedCall]:
-        """The running calls of this daemon that have a resource or a target in common with a call."""
         return [other for other in self._at_servers if other.run is not None and other.conflicts_with(call)]
 
     def _is_blocking(self, call: ProxiedCall) -> bool:
-        """Whether a client of this daemon waits for a call that cannot start before this one has ended."""
+        """Whether a local client is waiting for another call that cannot start until this one finishes."""
         return any(other.run is None and other.conflicts_with(call) for other in self._unanswered.values())

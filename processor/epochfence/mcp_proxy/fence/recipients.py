@@ -1,10 +1,11 @@
-"""Decides which client is owed the outcome of a finishing call, and whether it has read it. The core stores that.
+"""Decides which client should receive the outcome of a call with `in_doubt = "finish"`, and whether it has.
 
-A call belongs to its client's session. If that client has left, any client of the same account may repeat the call.
-A note about it only goes to a client that has connected since, because only that may be the same one again.
+An outcome (a `Delivery`) is *pending* if its client missed it. It is then sent in reply to an identical call, or as a
+*notice* appended to another result. Once the original client has disconnected, any client of the same account may
+repeat the call. Notices go only to clients that connected after the call, since only they can be that client again.
 
-A model reads no answer before all calls of its reply have ended, whether its client sends them at once or one by one.
-So a note counts as read only when the client has then been idle for `ONE_TURN_S`. Until then the call stays pending.
+A model sees no results until all tool calls in its message have finished, whether they run in parallel or in sequence.
+So a notice counts as read only after the client has been idle for a moment.
 """
 
 import asyncio
@@ -19,11 +20,11 @@ from epochfence.mcp_proxy.transport.messages import id_text
 from epochfence.mcp_proxy.transport.session import Session
 
 _CROSSING_S = 5.0
-"""A cancellation that comes this soon after an answer has crossed it, and its client has dropped the answer."""
+"""A cancellation this soon after a response is assumed to have raced with it, so the client discarded the response."""
 
 
 def may_repeat(session: Session, delivery: Delivery) -> bool:
-    """Whether an equal call of this session may come from the client of the delivery."""
+    """Whether an identical call from this session could be the original client's repeat."""
     if delivery.age_s > KEEP_S or session.account.environment in delivery.refused_for:
         return False
     if delivery.has_client:
@@ -32,7 +33,7 @@ def may_repeat(session: Session, delivery: Delivery) -> bool:
 
 
 def is_recipient(session: Session, delivery: Delivery) -> bool:
-    """Whether this session is that of the call's client, or of its successor."""
+    """Whether the session belongs to the original client, or to its successor after a reconnect."""
     if delivery.client() is session:
         return True
     return not delivery.has_client and session.began_s > delivery.at_s and session.account.owns(delivery.environment)
@@ -40,7 +41,7 @@ def is_recipient(session: Session, delivery: Delivery) -> bool:
 
 @dataclass
 class _UnreadNote:
-    """A note that is sent. `callers` may have calls of the same reply: some clients open a session for each call."""
+    """`callers` are the sessions that may serve the same model message: some clients open one for each call."""
 
     fate: Fate
     session: Session
@@ -48,20 +49,20 @@ class _UnreadNote:
 
 
 class Recipients:
-    """What the clients of one daemon have read and written."""
+    """Tracks the writes that a daemon's clients have made, and the outcomes that they have read."""
 
     def __init__(self, deliveries: Deliveries) -> None:
         self._deliveries = deliveries
         self._just_sent: dict[tuple[Session, str], list[Delivery]] = {}
-        """The outcomes in an answer, by its session and its id, until a cancellation cannot cross it."""
+        """The outcomes in each response, by session and request id, until the race window closes."""
         self._unread_in: WeakKeyDictionary[Delivery, str] = WeakKeyDictionary()
-        """The id of the request whose answer has the outcome, if the client may still fetch that answer."""
+        """The response that carries each outcome. The client may still fetch it by resuming the stream."""
         self._sent_as_note: WeakSet[Delivery] = WeakSet()
         self._unread_notes: dict[Delivery, _UnreadNote] = {}
         self._last_write: WeakKeyDictionary[Session, tuple[str, float]] = WeakKeyDictionary()
 
     def note_write(self, session: Session, digest: str, running: Iterable[Delivery]) -> None:
-        """A client makes a write. It lies between each of its other calls and a later repeat of that call."""
+        """Record a write, after which a repeat of the client's other calls no longer counts as a retry."""
         self._last_write[session] = digest, asyncio.get_running_loop().time()
         self._deliveries.note_write(session.account.environment, digest)
         for delivery in [*self._deliveries.pending.values(), *running]:
@@ -71,18 +72,17 @@ class Recipients:
                     self._deliveries.mark_pending(delivery)
 
     def has_written_since(self, session: Session, delivery: Delivery) -> bool:
-        """Whether the call's client, or this one, has made another write after the call."""
+        """Whether the original client or this session has made a different write since the call."""
         digest, at_s = self._last_write.get(session, (delivery.digest, 0))
         return delivery.has_write_after or (digest != delivery.digest and at_s > delivery.at_s)
 
     def is_note_due(self, session: Session, delivery: Delivery) -> bool:
-        """Whether this session's next answer shall have a note on a pending call."""
         unread = self._unread_notes.get(delivery)
         is_sent = unread is not None and unread.fate is delivery.fate
         return delivery.fate is not Fate.RUNNING and not is_sent and is_recipient(session, delivery)
 
     def note_sent(self, delivery: Delivery, session: Session, request_id: object, *, as_note: bool = False) -> None:
-        """The answer to this request has the outcome of a call. `as_note`: it answers another call."""
+        """Record that the response to `request_id` carries this outcome."""
         self._sent_as_note.discard(delivery)
         if not session.presence.reads(request_id):
             self._keep_pending(delivery, session, request_id)
@@ -104,7 +104,8 @@ class Recipients:
             return
         left_s = round(ONE_TURN_S - min(caller.idle_s for caller in note.callers), 3)
         if note.fate is not delivery.fate or delivery.call_id not in self._deliveries.pending:
-            del self._unread_notes[delivery]  # its correction is due, or nothing is owed
+            # The outcome has changed and needs a new notice, or is no longer pending.
+            del self._unread_notes[delivery]
         elif left_s > 0:
             asyncio.get_running_loop().call_later(left_s, self._receive_when_idle, delivery, note)
         else:
@@ -116,24 +117,25 @@ class Recipients:
         self._deliveries.mark_received(delivery)
 
     def drop_unread_notes(self, session: Session | None = None) -> None:
-        """Make the unread notes of a session, or of all, due again."""
+        """Make a session's unread notices due again. None selects all sessions."""
         for delivery, note in list(self._unread_notes.items()):
             if session in (note.session, None):
                 del self._unread_notes[delivery]
 
     def _end_crossing_time(self, key: tuple[Session, str], sent: list[Delivery]) -> None:
-        if self._just_sent.get(key) is sent:  # a later answer with the same id has its own list
+        # A later response may have reused the id.
+        if self._just_sent.get(key) is sent:
             del self._just_sent[key]
 
     def note_new_request(self, session: Session, request_id: object) -> None:
-        """A client makes a call. If it uses an id again, a cancellation with it is not about the earlier answer."""
+        # If the id is being reused, a cancellation now refers to the new request.
         self._just_sent.pop((session, id_text(request_id)), None)
         for delivery, note in self._unread_notes.items():
             if may_repeat(session, delivery):
                 note.callers.add(session)
 
     def note_reading(self, session: Session, request_id: object, *, reads: bool) -> None:
-        """The client has left a request that may be answered already, or has resumed the stream with its answer."""
+        """Record that the client dropped or resumed a response stream. The response may already have been sent."""
         if not reads:
             for delivery in self._just_sent.pop((session, id_text(request_id)), []):
                 self._keep_pending(delivery, session, request_id)

@@ -1,6 +1,7 @@
-"""The things that a call changes, and the words for a call that has waited in vain for one of them.
+"""Computes a call's resource names, and explains to the model which call is blocking it.
 
-Calls with a common resource run one after another. The core keeps that order; this module only names the resources.
+A resource is a lock key for the data that a call changes, configured as in `resource = "$.arguments.path"`. The call
+runtime serializes calls that share one.
 """
 
 from collections.abc import Iterable
@@ -20,9 +21,9 @@ UNKNOWN_BLOCKER = f"either {NOT_OVER}, or the log is slow"
 
 
 def resources_of(server: str, account: str, tool: ToolConfig, request: dict[str, Any]) -> list[str]:
-    """The names of a call's resources in the log. `request` has the call's `arguments` and `meta`.
+    """Return the hashed resource names for a request, given as its `arguments` and `meta`.
 
-    Without `resource` in the config, the thing that `before` reads is the resource.
+    If no `resource` is configured, the arguments of the `before` tool identify the resource.
     """
     things: list[Any] = []
     if isinstance(tool.resource, dict):
@@ -36,7 +37,7 @@ def resources_of(server: str, account: str, tool: ToolConfig, request: dict[str,
 
 
 def _values_of(templates: list[str], request: dict[str, Any]) -> list[Any]:
-    """The values of names and paths. A path to a list gives each of its items."""
+    """Evaluate literals and JSON paths, flattening lists."""
     values = []
     for template in templates:
         value = fill(template, request)
@@ -45,7 +46,7 @@ def _values_of(templates: list[str], request: dict[str, Any]) -> list[Any]:
 
 
 async def newest_claimants(calls: Calls, resources: Iterable[str]) -> list[str]:
-    """The call_ids of the calls that have claimed these resources last. Raises ClusterError."""
+    """Return the id of the last call to claim each resource. Raises ClusterError."""
     call_ids = []
     for name in resources:
         claim = await calls.log.ledger(ledgers.resource(name)).read_newest()
@@ -55,7 +56,7 @@ async def newest_claimants(calls: Calls, resources: Iterable[str]) -> list[str]:
 
 
 async def why_blocked(calls: Calls, candidates: Iterable[str]) -> str:
-    """Words that name the first of these calls that is not over. Raises ClusterError."""
+    """Query the log, and describe the first candidate that is still unfinished. Raises ClusterError."""
     for call_id in candidates:
         state = await calls.log.state(call_id)
         if is_over(state) and calls.unfinished.is_tool_running(call_id):

@@ -1,4 +1,7 @@
-"""Adds notes to a tool's result. A daemon imports this before its first answer, so it must not import the core."""
+"""Appends notices for the model to an MCP tool result.
+
+The daemon imports this module before its first response, so it must not import the call runtime.
+"""
 
 import json
 
@@ -6,9 +9,9 @@ from epochfence.mcp_proxy.transport.messages import Message, object_in
 
 
 def with_notes(answer: Message, notes: list[str]) -> Message:
-    """A copy of a tool's answer, with a text part for each note after its own parts.
+    """Return a copy of the response with one extra text part per notice.
 
-    Some clients show `structuredContent` only if an answer has no parts. Such an answer gets its data as a text first.
+    Some clients show `structuredContent` only if `content` is empty. To keep it visible, it is then added as text too.
     """
     result = answer["result"]
     own_parts = result.get("content", [])
@@ -20,7 +23,7 @@ def with_notes(answer: Message, notes: list[str]) -> Message:
 
 
 def can_take_notes(answer: Message) -> bool:
-    """Whether an answer is the result of a tool. An error of the protocol, a task and a question have no content."""
+    """Whether this is a complete tool result. Protocol errors, task handles and input requests have no content."""
     result = object_in(answer, "result")
     if result.get("resultType", "complete") != "complete" or "task" in result or "result" not in answer:
         return False

@@ -1,7 +1,8 @@
-"""Keeps a call's secrets out of all that is stored. The server and the waiting client get the real values.
+"""Masks a call's secrets before anything is stored. The server and the waiting client see the real values.
 
-The secrets are the config's `unlogged` arguments. If the fence needs no argument of a tool, they are also the values
-that look like secrets by their schema or their name. A secret is masked in answers and errors too.
+Arguments listed in the tool's `unlogged` setting are always masked. If the tool has `in_doubt = "finish"` and no undo,
+lookup or `before` that needs its arguments, secrets are also detected by name and schema. A secret that a result or an
+error echoes is masked there too.
 """
 
 import json
@@ -16,15 +17,15 @@ from epochfence.text.names import words_of
 from epochfence.text.secret_masking import is_secret_name, secret_in_item, secrets_in_command, secrets_in_text
 
 _SHORTEST_ECHO = 4
-"""A shorter value is masked only as an argument, because it occurs in most texts."""
+"""Shorter secrets are masked only in their own argument, because they would match too much unrelated text."""
 _SWITCHES = ("true", "false")
-"""`USE_AUTH=true` must not mask each `true` of an answer."""
+"""`USE_AUTH=true` must not mask every `true` in a result."""
 _LABELS = {"name", "key", "field", "header", "variable", "option", "setting", "property", "attribute", "label"}
 _COMMANDS = {"command", "cmd", "arg", "argv", "argument"}
 
 
 class Secrets:
-    """The secrets of one call. `arguments` are its arguments as they are stored."""
+    """Collects the secrets of one call. The `arguments` attribute is the masked copy to store."""
 
     def __init__(self, server: ServerConfig, tool: ToolConfig, listed: ListedTool | None, arguments: Any) -> None:
         self._texts: set[str] = set()
@@ -37,7 +38,7 @@ class Secrets:
         self.arguments = self.mask(self.arguments)
 
     def mask(self, value: Any) -> Any:
-        """A copy of a JSON value in whose texts the secrets are masked."""
+        """Return a JSON value with every known secret replaced by the mask."""
         if not self._texts:
             return value
         if isinstance(value, dict):
@@ -50,7 +51,7 @@ class Secrets:
         return MASK if type(value) is int and str(value) in self._texts else value
 
     def _hide(self, value: Any) -> str:
-        """Remember each text of a secret value, also as JSON and Python quote it. Returns the mask."""
+        """Register the strings in a value as secrets, with their JSON- and Python-escaped forms. Return the mask."""
         if isinstance(value, dict | list):
             for part in value.values() if isinstance(value, dict) else value:
                 self._hide(part)
@@ -59,7 +60,7 @@ class Secrets:
         return MASK
 
     def _guess(self, value: Any, schema: Mapping[str, Any], name: str = "") -> Any:
-        """A value with the mask for each part that looks like a secret, at any depth."""
+        # Merge `anyOf` alternatives and `$ref` targets into one schema.
         for variant in [schema, *(schema["anyOf"] if isinstance(schema.get("anyOf"), list) else [])]:
             defined = str(as_object(variant).get("$ref")).rpartition("/")[2]
             schema = {**schema, **as_object(variant), **as_object(as_object(self._schema.get("$defs")).get(defined))}
@@ -71,7 +72,8 @@ class Secrets:
         if isinstance(value, list):
             items = [self._guess(part, as_object(schema.get("items"))) for part in value]
             if not name and len(items) == 2 and isinstance(items[0], str) and is_secret_name(items[0]):
-                return [items[0], self._hide(value[1])]  # one of a list of pairs
+                # A name-value pair, such as ["API_KEY", "…"].
+                return [items[0], self._hide(value[1])]
             is_command = not _COMMANDS.isdisjoint(words_of(name))
             return [self._guess_item(*pair, is_command=is_command) for pair in pairwise(["", *items])]
         if isinstance(value, str):
@@ -79,7 +81,7 @@ class Secrets:
         return value
 
     def _guess_item(self, previous: Any, item: Any, *, is_command: bool) -> Any:
-        """An item of a list, with the mask for a value as in `["--token", "…"]` or `["DB_PASS=…"]`."""
+        """Mask the secret in lists such as `["--token", "…"]` or `["DB_PASS=…"]`."""
         if type(item) not in (str, int):
             return item
         secret = secret_in_item(previous if isinstance(previous, str) else "", str(item), is_command=is_command)
@@ -87,7 +89,7 @@ class Secrets:
 
 
 def _name_of(key: str, members: dict[str, Any]) -> str:
-    """The name that a member is judged by. Another member may give it, as in `{"name": "API_KEY", "value": "…"}`."""
+    """Return `key`, or the secret name that a sibling gives it, as in `{"name": "API_KEY", "value": "…"}`."""
     if words_of(key)[-1:] != ["value"]:
         return key
     labels = [str(label) for other, label in members.items() if _LABELS.intersection(words_of(other)[-1:])]

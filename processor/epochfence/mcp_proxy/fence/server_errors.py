@@ -1,4 +1,8 @@
-"""What an MCP server's error says about the effect of a call."""
+"""Classifies an MCP server's errors: did the call certainly do nothing, or is its effect in doubt?
+
+"Unknown tool" proves that nothing ran. After "Request timed out" the tool may still take effect, so the call must be
+undone or checked.
+"""
 
 import re
 
@@ -10,25 +14,24 @@ from epochfence.mcp_proxy.transport.messages import ServerAnswer
 
 EXCERPT_CHARACTERS = 1_000
 _NEVER_RAN = re.compile(
-    # These are the errors of the SDKs' servers for wrong arguments and unknown tools. The error code alone proves
-    # nothing: a server also sends it if a tool has run and its result is not valid.
+    # The MCP SDKs' messages for invalid arguments and unknown tools. The error code alone proves nothing, because
+    # servers also use it when a tool ran and returned an invalid result.
     r"(?:MCP error -\d+: )?(?:Input validation error: |Invalid arguments for tool ([^\s:]+)|Unknown tool: '?([^\s']+)"
     r"|Error executing tool (\S+): \d+ validation errors? for \w*Arguments\b)"
     r"|MCP error -32602: Tool (.+) (?:not found|disabled)$"
     r"|MCP error -320(?:2[012]|42): "
 )
 _REFUSALS = (-32700, -32600, -32020, -32021, -32022, -32042)
-"""The protocol's own refusals: no JSON, no request, a wrong header, a missing capability, another version of the
-protocol, and a page where the user must sign in."""
+"""Parse error, invalid request, wrong header, missing capability, unsupported version, and sign-in required."""
 _LOST = re.compile(
-    # A server may be a bridge to another one. These are the errors of the SDKs' clients in such a bridge.
+    # A server may itself proxy another MCP server, and pass on these errors from its SDK client.
     r"(MCP error -\d+: )?(Connection closed|Request timed out|Maximum total timeout exceeded|Timed out while waiting"
     r"|Server returned an error response|Error POSTing to endpoint|fetch failed)"
 )
 
 
 def error_of(answer: ServerAnswer) -> str | None:
-    """The beginning of the tool's error, or None if it succeeded."""
+    """Return the truncated error message, or None if the call succeeded."""
     error = _read_error(answer)
     return None if error is None else error[:EXCERPT_CHARACTERS]
 
@@ -41,14 +44,15 @@ def _read_error(answer: ServerAnswer) -> str | None:
 
 
 def is_timeout(answer: ServerAnswer, arguments: object = None) -> bool:
-    """Whether the server reports that it has stopped waiting for the work of the call with these arguments."""
+    """Whether the server reports its own timeout. Text that merely echoes `arguments` is ignored."""
     return reports_timeout(_read_error(answer) or "", arguments)
 
 
 def had_no_effect(answer: ServerAnswer, tool: ToolConfig, name: str | None = None, arguments: object = None) -> bool:
-    """Whether an answer means that the call did nothing.
+    """Whether the response shows that the call did nothing.
 
-    An error means that, unless it reports a lost request or a timeout. `doubtful` and `harmless` overrule this default.
+    By default, every error does except transport errors and timeouts. The tool's `doubtful` and `harmless` patterns
+    override this, and `refused` recognizes failures that are reported as successes.
     """
     if answer.result.get("resultType") == "input_required":
         return True
@@ -65,9 +69,9 @@ def had_no_effect(answer: ServerAnswer, tool: ToolConfig, name: str | None = Non
 
 
 def never_ran(answer: ServerAnswer, name: str | None = None) -> bool:
-    """Whether the transport, the protocol or the server's SDK has refused the request before the tool started.
+    """Whether the transport, the protocol or the server's SDK rejected the request before the tool started.
 
-    With the tool's `name`, an SDK's words about another tool do not count: this one may have run, and passed them on.
+    If `tool_name` is given, SDK errors about other tools are ignored: this tool may have run and passed one on.
     """
     text = error_of(answer) or ""
     error = answer.message.get("error")
@@ -81,10 +85,10 @@ def never_ran(answer: ServerAnswer, name: str | None = None) -> bool:
 
 
 def is_lost(answer: ServerAnswer) -> bool:
-    """Whether an error comes from the way to the server, so that the tool may still run."""
+    """Whether the request or response was lost in transit, so that the tool may still be running."""
     return answer.is_lost or ("error" in answer.message and _LOST.match(error_of(answer) or "") is not None)
 
 
 def is_timeout_of_a_bridge(answer: ServerAnswer) -> bool:
-    """Whether an error says that the server has given up waiting for another MCP server, whose tool may still run."""
+    """Whether the server timed out waiting for another MCP server, whose tool may still be running."""
     return "MCP error -32001: Request timed out" in (error_of(answer) or "")

@@ -1,7 +1,7 @@
-"""Recognises an error by which a server reports its own timeout. The work that it waited for may have gone on.
+"""Detects errors in which an MCP server reports its own timeout, after which the work may still complete.
 
-MCP has no code for this, so the text decides, and a match only adds doubt. Ordinary errors often quote the request, as
-in "cannot open timeout.txt", and such quotations do not count.
+MCP has no error code for this, so the message is matched heuristically. A false positive only marks a failed call as in
+doubt. Text echoed from the request, as in "cannot open timeout.txt", is ignored.
 """
 
 import re
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 _EDGE_CHARACTERS = 2_000
-"""A long error has a program's output or a traceback in its middle."""
+"""The middle of a long error is usually program output or a traceback, and is not searched."""
 _MAX_QUOTATIONS = 100
 _PHRASE = re.compile(
     r"\btimed[ _-]?out\b|\bE(SOCKET)?TIMEDOUT\b|deadline[ _]?(exceeded|has elapsed)|timeout ?(error|exception|expired)"
@@ -32,7 +32,7 @@ _NO_MESSAGE = re.compile(r"Error (executing|calling) tool \S+:\s*")
 
 
 def reports_timeout(error: str, arguments: Any = None) -> bool:
-    """Whether the text of an error says that the server has stopped waiting. `arguments` are those of the request."""
+    """Whether the error describes a timeout, ignoring text echoed from the request's `arguments`."""
     if _NO_MESSAGE.fullmatch(error):
         return True
     if not _mentions_timeout(_trim(error)):
@@ -53,8 +53,8 @@ def _mentions_timeout(text: str) -> bool:
 
 
 def _remove_quotation(error: str, text: str) -> str:
-    """An argument that is just "timed out" could erase the server's own words, so it must be used as a name."""
     if _PHRASE.fullmatch(text) or _WORD.fullmatch(text):
+        # Removing every "timed out" could erase the server's own message. Remove it only where it is used as a name.
         name = re.escape(text)
         return re.sub(rf"['`/]{name}['`/]|{name}\"? (not found|does not exist|already exists)", " ", error)
     return error.replace(text, " ")

@@ -1,4 +1,8 @@
-"""Learns how a server words an answer such as "not found": it makes up a name, and turns the answer into a pattern."""
+"""Helpers for learning how a server phrases "not found".
+
+Callers request an object with a random name, and generalize the response into a pattern: "No file aprobe3f9c01.txt"
+becomes `No file .*`.
+"""
 
 import re
 import secrets
@@ -14,18 +18,18 @@ _NOTHING = re.compile(
     re.IGNORECASE,
 )
 NOTICE_CHARACTERS = 300
-"""A longer text is content, and not a notice that there is none."""
+"""Longer text is assumed to be content rather than an error or a not-found message."""
 
 
 def says_nothing_is_there(text: str) -> bool:
-    """Whether a text may be a notice such as "Key not found". It may also be data, so this only raises a doubt."""
+    """Whether the text resembles "Key not found". This is only a hint, since stored data can look the same."""
     return len(text) <= NOTICE_CHARACTERS and _NOTHING.search(text) is not None
 
 
 def with_another_name(arguments: dict[str, Any], names: list[str]) -> dict[str, Any] | None:
-    """The arguments for a thing that does not exist. `names`: the arguments that identify the thing.
+    """Return arguments that refer to a nonexistent object, or None if no identifier is a string.
 
-    One of these gets random letters, before its file ending if it has one. None if none of them is a text.
+    One of `id_parameters` gets a random suffix, inserted before any file extension.
     """
     texts = [name for name in names if isinstance(arguments.get(name), str)]
     if not texts:
@@ -36,7 +40,7 @@ def with_another_name(arguments: dict[str, Any], names: list[str]) -> dict[str, 
 
 
 def pattern_for(text: str, arguments: dict[str, Any], *, any_number: bool = True) -> str:
-    """A pattern for this text, in which the values of `arguments` may differ, and with `any_number` its numbers too."""
+    """Build a regex for `text`, with wildcards for the argument values and, if `any_number`, for numbers."""
     values = sorted({value for value in arguments.values() if isinstance(value, str) and value}, key=len, reverse=True)
     whole_words = [rf"(?<![^\W_]){re.escape(value)}(?![^\W_])" for value in values]
     numbers = r"\d+" if any_number else "(?!)"  # the second matches nothing
@@ -50,14 +54,14 @@ def pattern_for(text: str, arguments: dict[str, Any], *, any_number: bool = True
 
 
 def escaped(text: str) -> str:
-    """A pattern that matches this very text. Unlike `re.escape`, it leaves blanks readable."""
+    """Like `re.escape`, but leaves spaces readable."""
     return re.sub(r"[\\.^$*+?{}\[\]|()]", r"\\\g<0>", text).replace("\n", r"\n")
 
 
 def control_arguments(arguments: dict[str, Any], names: list[str]) -> dict[str, Any] | None:
-    """The arguments of a lookup that must find nothing. None if none of `names` has a text or an integer.
+    """Return arguments for a lookup that must find nothing, or None if no identifier is a string or an integer.
 
-    A name keeps its form if it can, because a server may refuse a malformed UUID before it looks.
+    Identifiers keep their format where possible, because a server may reject a malformed UUID without searching.
     """
     made_up: dict[str, Any] = {}
     for name in names:

@@ -1,4 +1,4 @@
-"""Takes over the calls that a killed daemon has left open."""
+"""Recovers, at startup, the calls that a killed daemon left open in the log."""
 
 from functools import partial
 
@@ -13,10 +13,14 @@ from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 
 
 async def end_lost_calls(calls: Calls, deliveries: Deliveries, notes: ReleasedNotes, read_body: ReadBody) -> None:
-    """Give up the calls that a killed daemon has left open. Their answers are lost, and their clients are told."""
+    """Abort calls whose responses were lost with the previous daemon.
+
+    Calls with `in_doubt = "finish"` are also added to `deliveries`, so that their clients are notified.
+    """
     lost = {call.call_id: call for call in calls.unfinished if call.runner == calls.log.source and not call.given_up_ms}
     for call_id in {*lost, *notes.not_over} - calls.unfinished.runs.keys():
         state = await retry(partial(calls.log.state, call_id))
+        # `Permit` means that the log still considers the call to be running.
         if not isinstance(state, Permit):
             continue
         call = lost.get(call_id)

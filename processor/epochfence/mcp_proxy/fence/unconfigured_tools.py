@@ -1,7 +1,7 @@
-"""The tools without a table in a config with `other_tools = "finish"`: which of them are fenced, and their names.
+"""Handles tools that have no `[tools.NAME]` table, when the config has `other_tools = "finish"`.
 
-A tool passes through if it only reads, by its `readOnlyHint` or else by a name such as `get_issue`. Any other tool is
-finished. The next daemon needs the names of these tools, to find the calls that a killed daemon has left open.
+Read-only tools, recognized by `readOnlyHint` or else by a name such as `get_issue`, pass through. All others are
+fenced. Their names are persisted, so that the next daemon can find the calls that a killed daemon left open.
 """
 
 import json
@@ -19,13 +19,12 @@ from epochfence.system.files import replace_file
 log = Log()
 
 _NAME = re.compile(r"[^\x00-\x1f\ud800-\udfff]{1,200}")
-"""The log can hold these names. A call with another name passes through, and its server refuses it."""
+"""The log cannot store other names. Such calls are forwarded for the server to reject."""
 _MOST_NAMES = 10_000
 _LIST_S = 5.0
 
 
 def stored_names(file: Path) -> list[str]:
-    """The tools that earlier daemons have finished without a table."""
     with suppress(OSError, ValueError, TypeError):
         return [str(name) for name in json.loads(file.read_bytes())]
     return []
@@ -37,7 +36,7 @@ def store_name(file: Path, name: str) -> None:
 
 
 async def list_tools(session: Session) -> None:
-    """Fill `session.tools`, as far as the server lists them in time. An unlisted tool is judged by its name."""
+    """Populate `session.tools` on a best-effort basis. Tools that remain unlisted are classified by name."""
     try:
         async with timeout(_LIST_S):
             await session.list_tools()
@@ -47,6 +46,6 @@ async def list_tools(session: Session) -> None:
 
 
 def may_have_effect(session: Session, name: str) -> bool:
-    """Whether calls of a tool without a table are finished, by what the session knows of the tool."""
+    """Whether an unconfigured tool may write, and so needs fencing."""
     listed = session.tools.get(name) or ListedTool(name)
     return not listed.is_safe_to_call and _NAME.fullmatch(name) is not None

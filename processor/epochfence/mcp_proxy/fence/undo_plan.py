@@ -1,6 +1,9 @@
-"""Decides from the config and the values of a call which request undoes it, or that an operator must look.
+"""Builds the request that undoes a call, or raises `NeedsPersonError` to escalate it to an operator.
 
-The daemon and `probe` both use this, so a probe tries the same undo that the daemon would send.
+For `write_file`, the config's `before` tool might be `read_file`, which captures the old state. If its response matches
+`before_absent`, the file is new and `undo_new` deletes it. Otherwise `undo` writes `$.before.text` back.
+
+The daemon and `mcp probe` share this module, so a probe tests exactly the undo that the daemon would send.
 """
 
 import json
@@ -18,27 +21,26 @@ from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, Sig
 from epochfence.mcp_proxy.transport.tasks import call_to_the_end
 
 Values = dict[str, Any]
-"""The roots of paths: `arguments`, `meta`, `before` and `result`. `before_error` stands for a `before` that failed."""
+"""The data that JSON paths can refer to: `arguments`, `meta`, `result`, and `before` (or `before_error`)."""
 
 _FAILED = r"(?i)\A\s*(error|failed|cannot|could not)\b"
-"""Many servers give their errors as normal answers."""
+"""Many servers report errors as successful results."""
 
 
 class ToolRequest(NamedTuple):
-    """A call of a tool."""
-
     tool: str
     arguments: dict[str, Any]
 
 
 class NeedsPersonError(Exception):
-    """The reason why no request is known to undo a call safely."""
+    """No safe undo is known for the call. The message gives the reason."""
 
 
 def values_of_request(tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
-    """The values of a request for the log. `_meta` may hold secrets, so it keeps only the names of the config."""
+    """Select the request data to log. `_meta` may hold secrets, so only keys that the config uses are kept."""
     values: Values = {"arguments": arguments}
     paths = paths_in([template for key, (_, template) in tool.calls.items() if key != "before"])
+    # `$.meta.user` yields ("user",). A bare `$.meta` yields (), and selects every key.
     used_names = [steps[1:2] for steps in map(steps_of, paths) if steps[0] == "meta"]
     if used_names:
         values["meta"] = {name: value for name, value in meta.items() if (name,) in used_names or () in used_names}
@@ -46,21 +48,22 @@ def values_of_request(tool: ToolConfig, arguments: dict[str, Any], meta: dict[st
 
 
 async def old_state(session: Session, tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> Values:
-    """Call the tool `before` to read what a call will overwrite. Returns `before` or `before_error`, or nothing."""
+    """Call the `before` tool to read what the call will overwrite. Return `{}` if it cannot be called."""
     before_arguments = fill(tool.before_arguments, {"arguments": arguments, "meta": meta})
     if tool.before is not None and before_arguments is not MISSING:
-        with suppress(ServerGoneError, SignInNeededError):  # the call itself meets the same, and its client is told
+        # The call itself will hit the same error, and report it to the client.
+        with suppress(ServerGoneError, SignInNeededError):
             return read_values(await call_to_the_end(session, tool.before, before_arguments))
     return {}
 
 
 async def values_before(session: Session, tool: ToolConfig, arguments: dict[str, Any]) -> Values:
-    """All values that are known before a call without `_meta`."""
+    """Return the arguments and the old state for a call without `_meta`."""
     return values_of_request(tool, arguments, {}) | await old_state(session, tool, arguments, {})
 
 
 def read_values(answer: ServerAnswer) -> Values:
-    """An answer of the tool `before` as values: `before`, or `before_error`. Empty if the tool has not answered."""
+    """Return `{"before": ...}`, `{"before_error": ...}`, or `{}` if the tool produced neither."""
     error = error_of(answer)
     if never_ran(answer) or answer.is_lost or answer.result.get("resultType") == "input_required":
         return {}
@@ -70,14 +73,14 @@ def read_values(answer: ServerAnswer) -> Values:
 
 
 def was_absent(tool: ToolConfig, values: Values) -> bool:
-    """Whether `before` has found nothing, by `before_absent`."""
+    """Whether the `before` tool reported that the object did not exist."""
     if "before" in values:
         return matches(tool.before_absent, text_of(values["before"]), whole=True)
     return "before_error" in values and matches(tool.before_absent, values["before_error"])
 
 
 def undo_request(tool: ToolConfig, values: Values) -> ToolRequest | None:
-    """The request that undoes a call, or None if its answer shows that it made nothing. Raises NeedsPersonError."""
+    """Return the undo request, or None if the result shows that nothing was created. Raises NeedsPersonError."""
     name, template = undo_for(tool, values)
     is_answered = "result" in values and matches(tool.needs_answer, text_of(values["result"]))
     if tool.needs_answer is not None and not is_answered:
@@ -95,7 +98,7 @@ def undo_request(tool: ToolConfig, values: Values) -> ToolRequest | None:
 
 
 def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
-    """The undoing tool and the template of its arguments. Raises NeedsPersonError."""
+    """Choose `undo` or `undo_new`, and return its tool name and argument template. Raises NeedsPersonError."""
     _require_known_switches(tool, values.get("arguments", {}))
     is_new = was_absent(tool, values)
     if is_new and tool.undo_new is not None:
@@ -113,13 +116,13 @@ def undo_for(tool: ToolConfig, values: Values) -> tuple[str, dict[str, Any]]:
         if tool.before_absent is None and "before" in values and says_nothing_is_there(text_of(values["before"])):
             raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
         old_text = text_of(values.get("before", {}))
+        # U+FFFD indicates lossy decoding, so writing the text back would corrupt the data.
         if "\ufffd" in old_text or (len(old_text) <= NOTICE_CHARACTERS and matches(_FAILED, old_text)):
             raise NeedsPersonError(f"{tool.before} could not read the old content")
     return tool.undo, tool.undo_arguments
 
 
 def _require_known_switches(tool: ToolConfig, arguments: dict[str, Any]) -> None:
-    """Raise NeedsPersonError unless the arguments have the values of `undo_only_if`."""
     for key, wanted in tool.undo_only_if.items():
         name = key.removesuffix("?")
         given = arguments.get(name)
@@ -129,9 +132,10 @@ def _require_known_switches(tool: ToolConfig, arguments: dict[str, Any]) -> None
 
 
 def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:
-    """The error in the answer of an undo. None if the effect is gone."""
+    """Return the undo's error message, or None if the effect was removed or was already absent."""
     error = error_of(answer)
-    if never_ran(answer) or answer.is_lost:  # "404 Not Found" or "Tool x not found" is not the tool's "not found"
+    # "404 Not Found" and "Tool x not found" must not be mistaken for the tool's own "not found".
+    if never_ran(answer) or answer.is_lost:
         return error
     if answer.result.get("resultType") == "input_required":
         return "it asks for input, and no client is there to give it"
@@ -143,7 +147,7 @@ def failure_of_undo(tool: ToolConfig, answer: ServerAnswer) -> str | None:
 
 
 def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:
-    """The call of `before` that checks an undo. None without `before_absent`, because its answer could be misread."""
+    """Return the `before` request that verifies an undo, or None. Interpreting it requires `before_absent`."""
     before_arguments = fill(tool.before_arguments, values)
     if tool.before is None or tool.before_absent is None or before_arguments is MISSING:
         return None
@@ -151,13 +155,13 @@ def reading_after_undo(tool: ToolConfig, values: Values) -> ToolRequest | None:
 
 
 def may_be_a_notice(tool: ToolConfig, values: Values) -> bool:
-    """Whether the undo writes back a text that may only be the server's words for "there is nothing"."""
+    """Whether the old value that the undo would write back could really be the server's not-found message."""
     is_unguarded = tool.before_absent is None and uses(tool.undo_arguments, "before") and "before" in values
     return is_unguarded and len(text_of(values["before"])) <= NOTICE_CHARACTERS
 
 
 def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool | None:
-    """Whether the reading after an undo shows the old state. None if it does not tell."""
+    """Whether the `before` response read after an undo shows the old state. None if it is inconclusive."""
     values_now = read_values(reading)
     if "before" not in values_now and not was_absent(tool, values_now):
         return None
@@ -165,5 +169,6 @@ def is_restored(tool: ToolConfig, values: Values, reading: ServerAnswer) -> bool
         return was_absent(tool, values_now)
     if not uses(tool.undo_arguments, "before"):
         return None
+    # Compare only the parts of the state that the undo writes back.
     of_the_call = {name: value for name, value in values.items() if name != "before"}
     return bool(fill(tool.undo_arguments, of_the_call | values_now) == fill(tool.undo_arguments, values))

@@ -1,7 +1,7 @@
-"""Sessions without a client, to undo calls whose own server has ended. Each account has its own.
+"""A pool of server sessions, one per account, for undoing calls whose original server has exited.
 
-A client's environment and credentials are kept in memory only. After a restart, the daemon knows an account again when
-a client of this account connects.
+An undo must run with the environment and credentials of the client that made the call. These come from the client's
+`Handshake`, and are kept only in memory. After a restart, an account's undos wait until one of its clients connects.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from epochfence.system.tasks import RunningTasks
 _GREETING_S = 60.0
 """`npx` may have to install the server first."""
 _UNUSED_S = 120.0
-"""A session ends after this time without use. An undo waits less long for its answer."""
+"""Longer than an undo's response timeout, so that a session is not closed while in use."""
 _ACCOUNTS = 10_000
 _NO_CLIENT = (
     "its undo waits for a client with the environment and the directory of the call: start that client. If its token "
@@ -30,19 +30,16 @@ class NoClientError(EpochfenceError):
 
 
 class _GreetedClient(NamedTuple):
-    """A client that has connected: the data to start its server with, and its session."""
-
     greeting: Greeting
     session: Session
 
 
 def _is_no_user(client: _GreetedClient) -> bool:
-    """Whether a client has neither a login nor a token of its own."""
     return not client.greeting.user and client.greeting.passed is None
 
 
 class _UndoSession(NamedTuple):
-    """A session for undos, with the config and the client's data that its server was started with."""
+    """A session, with the config and handshake that it was started from."""
 
     session: Session
     server: ServerConfig
@@ -50,19 +47,19 @@ class _UndoSession(NamedTuple):
 
 
 class UndoSessions:
-    """The sessions for the undos of one config. An account is known by its `environment`."""
+    """The undo sessions of one config, keyed by the digest of the account's environment."""
 
     def __init__(self, server: ServerConfig) -> None:
         self._server = server
         self._clients: dict[str, _GreetedClient] = {}
-        """The newest client of each account, under each of its digests. The last one is the newest of all."""
+        """Each account's latest client, under each of the account's digests. Ordered from oldest to newest."""
         self._sessions: dict[str, _UndoSession] = {}
         self._locks: dict[str, asyncio.Lock] = {}
         self._endings: dict[Session, asyncio.TimerHandle] = {}
         self._tasks = RunningTasks()
 
     def meet(self, server: ServerConfig, environment: str, greeting: Greeting, session: Session) -> None:
-        """Remember a new client, and use its config from now on."""
+        """Store a new client's credentials, and use its config from now on."""
         self._server = server
         for name in (session.account.released, session.account.process or None, environment):
             if name is not None:
@@ -74,15 +71,16 @@ class UndoSessions:
             self._locks.pop(oldest, None)
 
     async def session_for(self, environment: str | None) -> Session:
-        """A session with an account's credentials. None stands for a call of version 0.2.0, which stored no account.
+        """Return a session with the account's credentials. Pass None for a 0.2.0 call, which stored no account.
 
-        Raises NoClientError. Raises EpochfenceError, ServerGoneError or TimeoutError if the server does not begin a
-        session. The next undo retries.
+        Raises NoClientError if the account is unknown, and EpochfenceError, ServerGoneError or TimeoutError if the
+        server fails to start. The next undo tries again.
         """
         if environment is None:
             accounts = {client.session.account.environment for client in self._clients.values()}
             environment = accounts.pop() if len(accounts) == 1 else None
-        elif self._server.account == []:  # users who have signed in stay apart
+        elif self._server.account == []:
+            # `account = []` declares that all clients share one account, but signed-in users are still kept separate.
             newest_first = reversed(self._clients.items())
             usable = (name for name, client in newest_first if name == environment or _is_no_user(client))
             environment = next(usable, None)
@@ -102,11 +100,10 @@ class UndoSessions:
             return session
 
     def _is_current(self, kept: _UndoSession, client: _GreetedClient) -> bool:
-        """Whether a session's server still runs, with today's config and the newest data of the client."""
         return kept.session.is_alive and kept.server == self._server and kept.greeting == client.greeting
 
     async def _begin(self, client: _GreetedClient) -> Session:
-        """Start a server as this client would, and greet it in the client's version of the protocol."""
+        """Start a server with the client's environment, and initialize it with the client's protocol version."""
         server = server_of(self._server, client.greeting)
         await server.start()
         session = Session(server, PassThrough(), None)
@@ -121,11 +118,10 @@ class UndoSessions:
         return session
 
     def _end(self, session: Session) -> "asyncio.Task[None]":
-        """Forget a session, and end its server in the task that is returned."""
+        """Remove a session from the pool, and return the task that closes it."""
         self._endings.pop(session).cancel()
         self._sessions = {name: kept for name, kept in self._sessions.items() if kept.session is not session}
         return self._tasks.spawn(session.close())
 
     async def close(self) -> None:
-        """End all sessions."""
         await asyncio.gather(*(self._end(session) for session in list(self._endings)))

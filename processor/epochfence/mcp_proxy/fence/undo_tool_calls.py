@@ -1,4 +1,14 @@
-"""The undo and the lookup of a fenced call, each a call of another tool of the same server. The core says when."""
+"""Implements the call runtime's undo and lookup callbacks by calling other tools of the same MCP server.
+
+For `create_issue`, the undo might call `delete_issue`. The lookup, which checks whether a call with a lost result took
+effect, might call `get_issue`. Both must use the credentials of the original client's account.
+
+The runtime passes the original call as an `Effect`, and understands these exceptions:
+
+- `CannotUndoNow`: the undo has to wait.
+- `NotCompensated`: this attempt failed.
+- `PersonNeeded`: escalate to an operator.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -38,28 +48,22 @@ from epochfence.system.backoff import backoff
 from epochfence.system.bounded_dict import BoundedDict
 
 SessionFor = Callable[[str | None], Awaitable[Session]]
-"""Returns a session without a client, for the `environment` of an account."""
+"""Returns a server session for the account with the given environment digest."""
 
 _ANSWER_S = 60.0
-"""The longest time for an answer of the undo."""
 _ASK_AGAIN_S = 15.0
-"""The longest pause between two tries with a token that the server has refused."""
 _TELL_AFTER_MS = 900_000
-"""After this wait for an account, an undo counts as failed until the call was escalated. Then it waits again."""
+"""After waiting this long for credentials, an undo reports failures until the call is escalated, then waits again."""
 _REMEMBERED = 10_000
-"""The number of requests whose sessions are known, also for a later `epochfence undo`."""
+"""Finished requests stay tracked, so that a later `epochfence undo` can reuse their sessions."""
 
 
 class NoReplyError(Exception):
-    """An undo or a lookup has no answer. Unlike after NotCompensated, the request may still land."""
+    """An undo or lookup got no response. Unlike with NotCompensated, the request may still take effect."""
 
 
 class WaitingUndo(NamedTuple):
-    """An undo that waits for a client of its account, or for a sign-in.
-
-    `why` is the sentence for users. The undo is not tried before `until_s` on the event loop's clock. `refusals`
-    counts the refused tokens, for the backoff.
-    """
+    """An undo that is waiting for a client of its account, or for a sign-in. `retry_at_s` is in event loop time."""
 
     why: str
     is_for_sign_in: bool
@@ -69,21 +73,21 @@ class WaitingUndo(NamedTuple):
 
 @dataclass(slots=True)
 class Sent:
-    """The facts about a client's request that only this daemon has. `is_started`: the server has got the request."""
+    """In-memory state of a client's request, which only this daemon has. `is_started`: it was sent to the server."""
 
     session: Session
     is_started: bool = False
     is_awaited: bool = False
-    """The fence waits for the server's own answer. A finishing call is not looked up meanwhile."""
+    """The proxy is still waiting for the response. With `in_doubt = "finish"`, no lookup runs meanwhile."""
     has_ended: bool = False
-    """The tool has answered with an error after which nothing more can land. One undo is enough."""
+    """The tool returned an error that rules out later effects, so one undo is enough."""
     is_undone: bool = False
     mask: Callable[[Any], Any] = lambda value: value
-    """Masks the call's secrets in the answers of its undo and its lookup."""
+    """Masks the call's secrets in undo and lookup responses."""
 
 
 class Undoer:
-    """The functions that the core gets for the tools of one server. `daemon`: the name of this daemon."""
+    """Runs the undos and lookups for one server's tools."""
 
     def __init__(self, daemon: str, bodies: Bodies, notes: ReleasedNotes, session_for: SessionFor) -> None:
         self._daemon = daemon
@@ -91,17 +95,17 @@ class Undoer:
         self._notes = notes
         self._session_for = session_for
         self.sent: BoundedDict[str, Sent] = BoundedDict(_REMEMBERED)
-        """The requests of this daemon, by their names in the log."""
+        """Keyed by the `request` field that is logged with the call's arguments."""
         self.waiting: dict[str, WaitingUndo] = {}
-        """The undos that wait, by the call_id of the effect."""
+        """Keyed by the id of the call to undo."""
 
     def _values(self, effect: Effect) -> Values:
-        """The values that the paths of an undo can use: the call's arguments, its old state, and its answer."""
+        """Load the data for the config's JSON paths: the call's arguments, old state and result."""
         values = self._bodies.whole(effect.arguments) | self._bodies.whole(effect.before)
         return values if effect.answer is None else values | {"result": self._bodies.whole(effect.answer)}
 
     def _needs_no_undo(self, effect: Effect, values: Values) -> bool:
-        """Whether this daemon knows that the server never got the call, or that it is undone for good."""
+        """Whether this daemon knows that the call was never sent, or is already permanently undone."""
         sent = self.sent.get(values.get("request", ""))
         if sent is not None:
             return not sent.is_started or (sent.has_ended and sent.is_undone)
@@ -109,14 +113,15 @@ class Undoer:
         is_rollback = is_undo(effect.run.idempotency_key)  # the key begins with the id of the compensated call
         return is_of_version_0_2 and not is_rollback and not self._notes.needs_undo(effect.call_id)
 
-    # ---- the account ------------------------------------------------------------------------------------------------
+    # ---- credentials and sessions ------------------------------------------------------------------------------------
 
     async def can_undo(self, calls: Calls, server: ServerConfig, effect: Effect, call_id: str) -> bool:
-        """Whether the undo can be sent with the credentials of the call's account.
+        """Whether this daemon can send the undo now, with the credentials of the call's account.
 
-        Another machine's call is left to that machine for half an hour, because the server's data may be on it.
-        After that, only a URL or the config's `account` says that this machine reaches the same data.
-        Raises NotCompensated if an operator must be told of the wait.
+        The daemon that made the call (`values["by"]`) has priority until the call's timeout in the log expires, which
+        takes at least half an hour, because the server's data may be local to its machine.
+
+        Raises NotCompensated if the call should be escalated instead of waiting silently.
         """
         values = self._values(effect)
         earlier = self.waiting.get(effect.call_id)
@@ -143,17 +148,19 @@ class Undoer:
                 raise NotCompensated(str(error)) from None
             return False
         except (EpochfenceError, ServerGoneError, TimeoutError):
-            pass  # the undo meets the same error, and reports it
+            # The undo will hit the same error and report it.
+            pass
         return True
 
     def _require_same_data(self, server: ServerConfig, values: Values) -> None:
-        """Raise NotCompensated if the call's data may be on another host. A daemon's name begins with its host's."""
+        """Raise NotCompensated for another host's call, unless `url` or `account` shows that the backend is shared."""
+        # Daemon names have the form `<host>-<suffix>`.
         is_of_this_host = values.get("by", "").rpartition("-")[0] == self._daemon.rpartition("-")[0]
         if not is_of_this_host and server.url is None and server.account is None:
             raise NotCompensated("the call was made on another machine. If both reach the same data, set `account`")
 
     def _note_waiting(self, effect: Effect, error: EpochfenceError) -> None:
-        """Note that an undo waits for a client or a sign-in. After a refused token, each pause is longer."""
+        """Record that an undo needs a client or a sign-in, backing off after each rejected token."""
         earlier = self.waiting.get(effect.call_id)
         is_for_sign_in = isinstance(error, SignInNeededError)
         refusals = 0 if earlier is None else earlier.refusals
@@ -162,7 +169,7 @@ class Undoer:
         self.waiting[effect.call_id] = WaitingUndo(str(error), is_for_sign_in, refusals + is_for_sign_in, until_s)
 
     async def _session(self, effect: Effect, values: Values) -> Session:
-        """The call's own session if it can be used. After a refused token, a new session has the newest credentials."""
+        """Prefer the call's original session. If it closed or its token was rejected, use the latest credentials."""
         sent = self.sent.get(values.get("request", ""))
         if sent is not None and sent.session.is_alive and effect.call_id not in self.waiting:
             return sent.session
@@ -171,10 +178,10 @@ class Undoer:
         return await self._session_for(values.get("environment"))
 
     async def _send(self, effect: Effect, values: Values, asked: ToolRequest, *, writes: bool = False) -> ServerAnswer:
-        """Call a tool for the undo or the lookup of this effect, with the credentials of its account.
+        """Call a tool with the credentials of the effect's account.
 
-        Raises CannotUndoNow if it must wait for a client or a sign-in, NotCompensated if the request was not sent, and
-        NoReplyError. A server may take a minute to start, so a request that `writes` is checked again after that.
+        Raises CannotUndoNow if a client or sign-in is needed, NotCompensated if the request was not sent, and
+        NoReplyError if it got no response.
         """
         has_secrets = MASK in values.get("arguments", {}).values()
         if has_secrets and MASK in str(asked.arguments):
@@ -182,6 +189,7 @@ class Undoer:
         try:
             session = await self._session(effect, values)
             if writes:
+                # Starting the server can take a minute, so confirm that the undo is still allowed.
                 await effect.check_last()
             async with timeout(_ANSWER_S):
                 answer = await call_to_the_end(session, *asked)
@@ -200,7 +208,7 @@ class Undoer:
     # ---- undo and lookup --------------------------------------------------------------------------------------------
 
     async def undo(self, tool: ToolConfig, effect: Effect) -> None:
-        """Returns when the effect is absent. Raises PersonNeeded, NotCompensated and the errors of `_send`."""
+        """Remove the call's effect. Raises PersonNeeded, NotCompensated and the errors of `_call_tool`."""
         values = self._values(effect)
         if self._needs_no_undo(effect, values):
             return
@@ -217,7 +225,8 @@ class Undoer:
         if reading is not None:
             is_back = is_restored(tool, values, await self._send(effect, values, reading))
             if is_back:
-                failure = None  # the reading counts for more than the undo's own error
+                # The observed state overrides the undo's own error.
+                failure = None
             elif is_back is not None:
                 failure = failure or f"it is done, but {reading.tool} still shows the change"
         if failure is not None:
@@ -226,7 +235,7 @@ class Undoer:
             sent.is_undone = True
 
     async def _require_a_value(self, tool: ToolConfig, effect: Effect, values: Values) -> None:
-        """Raise PersonNeeded if `before` says the same about a thing that cannot exist."""
+        """Raise PersonNeeded if the "old value" is just what the `before` tool returns for a nonexistent object."""
         before_arguments = fill(tool.before_arguments, values)
         made_up = None
         if before_arguments is not MISSING:
@@ -238,7 +247,7 @@ class Undoer:
                 raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
 
     async def lookup(self, server: ServerConfig, tool: ToolConfig, effect: Effect) -> bytes | None:
-        """Returns the answer of the lookup if it has found the effect. Raises an error if that is not known."""
+        """Return the lookup's encoded result if the effect exists, or None if not. Raise if it is inconclusive."""
         assert tool.lookup is not None
         values = self._values(effect)
         sent = self.sent.get(values.get("request", ""))
@@ -254,7 +263,8 @@ class Undoer:
         except CannotUndoNow:
             if tool.in_doubt == "undo":
                 raise
-            raise NotCompensated(self.waiting[effect.call_id].why) from None  # the core retries it with backoff
+            # The runtime retries the lookup with backoff.
+            raise NotCompensated(self.waiting[effect.call_id].why) from None
         if evidence is Evidence.ABSENT:
             return None
         if (error := error_of(answer)) is not None:
@@ -266,7 +276,7 @@ class Undoer:
         return body
 
     async def _weigh(self, tool: ToolConfig, effect: Effect, values: Values, lookup: Lookup) -> Evidence:
-        """The evidence in a lookup's answer. If the config does not decide it, a made-up name is looked up too."""
+        """Classify by `lookup_absent` if possible, or else by comparison with a control lookup of a random name."""
         assert tool.lookup is not None
         if (declared := declared_evidence(tool.lookup_absent, lookup)) is not None:
             return declared

@@ -1,6 +1,7 @@
-"""A call of a tool with `in_doubt = "undo"`. It has a deadline, and is undone if it misses that or is cancelled.
+"""A call to a tool with `in_doubt = "undo"`, which is undone if it misses its deadline or is cancelled.
 
-The server never gets the call's cancellation. It would give no answer then, and the undo may need the answer.
+Cancellations are never forwarded: the server would then not respond, and the undo may need the result, such as the id
+of a new issue. If the server returns an MCP task handle, the client polls the task and receives the outcome that way.
 """
 
 import asyncio
@@ -23,7 +24,7 @@ _TICK_S = 1.0
 
 
 class UndoableCall(ProxiedCall):
-    """A request that is undone unless its success comes in time. `calls` gives the core once it is connected."""
+    """`get_runtime` is a function, because a request can arrive before the log is connected."""
 
     def __init__(
         self,
@@ -37,13 +38,13 @@ class UndoableCall(ProxiedCall):
         super().__init__(session, request, line, tool, server)
         self._calls = calls
         self._task: ServerTask | None = None
-        """Set if the client has got the handle of a task. It learns the call's end by asking for that task."""
+        """Set once the client has received a task handle."""
         self._is_told = False
         self._ticking: asyncio.TimerHandle | None = None
         self._watching_log: asyncio.TimerHandle | None = None
 
     async def _ask_server(self, run: Run) -> ServerAnswer:
-        """Start the deadline, send the request, and follow a task to its end. Raises ServerGoneError."""
+        """Start the deadline, send the request, and wait for the final response. Raises ServerGoneError."""
         run.restart(self.tool.max_timeout_s or self.tool.timeout_s)
         self._tick(run, asyncio.get_running_loop().time(), PERSON_S)
         self._watch_log(run)
@@ -59,7 +60,7 @@ class UndoableCall(ProxiedCall):
             self.session.on_progress.pop(token, None)
 
     def _tick(self, run: Run, ticked_s: float, pause_left_s: float) -> None:
-        """Stop the deadline's clock while the server waits for the client, its model or a user."""
+        """Periodically extend the deadline by the time that the server spent waiting for client or user input."""
         if run.is_given_up:
             return
         loop = asyncio.get_running_loop()
@@ -71,7 +72,7 @@ class UndoableCall(ProxiedCall):
         self._ticking = loop.call_later(tick_s, self._tick, run, loop.time(), pause_left_s)
 
     def _watch_log(self, run: Run) -> None:
-        """Tell the client that the fence does not answer, if there is no decision shortly after the deadline."""
+        """Report an unknown outcome if the log has not decided within `DECISION_TIMEOUT_S` of the deadline."""
         loop = asyncio.get_running_loop()
         left_s = run.deadline_s + DECISION_S - loop.time()
         if left_s <= 0:
@@ -80,9 +81,9 @@ class UndoableCall(ProxiedCall):
             self._watching_log = loop.call_later(left_s + 0.01, self._watch_log, run)  # the deadline may move meanwhile
 
     def _listen_for_progress(self, run: Run) -> object:
-        """Let the server's progress move the deadline, if the config allows that. Returns the progress token.
+        """Let progress notifications extend the deadline if `max_timeout_s` is set. Return the progress token.
 
-        A server reports progress only if the request has a token, so a request without one gets a token of ours.
+        Servers report progress only for requests with a token, so one is added if the client sent none.
         """
         if self.tool.max_timeout_s is None:
             return None
@@ -95,7 +96,7 @@ class UndoableCall(ProxiedCall):
         return token
 
     async def _follow_task(self, handle: ServerAnswer, run: Run) -> ServerAnswer:
-        """Give the client the handle, if the log knows its call, and return the task's end as the call's answer."""
+        """Wait for an MCP task's result. The client gets the handle only after the task is recorded in the log."""
         task = ServerTask(self.session, handle, partial(self.cancel, None))
         self.session.own_tasks.add(task)
         self.session.tasks[task.task_id] = task
@@ -114,7 +115,7 @@ class UndoableCall(ProxiedCall):
             self.session.own_tasks.discard(task)
 
     def cancel(self, cancellation: Message | None) -> None:
-        """The client does not want the call any more. If the tool has started, its effect is undone."""
+        """Abort the call. If the tool has started, its effect will be undone."""
         if self._is_told or self.is_cancelled:
             return
         self.is_cancelled = True
@@ -124,7 +125,7 @@ class UndoableCall(ProxiedCall):
             self._calls().give_up(self.run.call_id)
 
     def tell(self, reply: bytes | str) -> None:
-        """Give the client a line, or an error with this text: as its answer, or as the end of its task. Only once."""
+        """Report the outcome once: as the response, or as the task's result if the client has a task handle."""
         if self._is_told:
             return
         self._is_told = True
