@@ -1,9 +1,10 @@
-"""The processor, in three layers. Each may use the layers before it.
+"""The processor: the service that reads events from the log and writes one decision for each.
 
-1. The modules here decide a partition: merge, decide, chain, checkpoint, undo, recover, watch. They use no Kafka
-   client, so the same task also runs on a log in a file or in memory.
-2. `kafka/` fetches records and commits transactions with librdkafka.
-3. `process/` has the worker of a slot, its start, and the parent that restarts workers.
-
-`file/` is the processor of a log in a file.
+For example, it dispatches a ToolCall, starts a new epoch when the call's Timeout arrives, and does not accept the late
+Result. Each partition has one `PartitionTask` (task.py), which is the best place to start reading.
+- The modules here merge, decide, checkpoint and recover one partition. They use no Kafka client, so they also run on a
+  file log or in memory.
+- `kafka/` builds on them to fetch records and commit transactions with librdkafka.
+- `process/` builds on both: the worker loop, startup checks, metrics and the supervisor.
+- `file/` is the processor for a log in a SQLite file.
 """

@@ -1,8 +1,10 @@
-"""The closed calls of a partition in memory. Each stays as the bytes of its record until an event touches it.
+"""A compact in-memory store for a partition's closed (finished) calls.
 
-A processor remembers millions of closed calls and reads few of them again. As a CallRecord, a call needs four times the
-memory. A dict with its call_id would add half of the bytes again. So each record has a numbered *slot*, and arrays of
-numbers find a slot by its call_id and by its time. A ledger is kept like a closed call, but it is not counted.
+A processor retains millions of closed calls and reads few of them again, so they stay Avro-encoded until an event needs
+them. A decoded CallRecord takes four times the memory, and a dict keyed by call_id would add half the encoded size.
+Instead, each record has a numbered slot, and integer arrays index the slots by call_id and by closing time.
+
+Ledgers (named lists that clients keep in the log) are stored like closed calls, but are not counted.
 """
 
 import heapq
@@ -29,17 +31,16 @@ _PERIOD_MS: Final = 2_000
 
 
 class _SlotIndex:
-    """A hash table from call_id to slot. The slots whose hashes end with the same bits form a chain."""
+    """A hash table from call_id to slot, with separate chaining. Slot 0 means "none"."""
 
     def __init__(self) -> None:
         self.bodies = [b""]
-        """The Avro bytes of each slot's record, without a header. They begin with the call_id. Empty for no record."""
+        """Each slot's Avro record without the frame header, or b"" if unused. The first field is the call_id."""
         self.closed_at_ms = vec[i64]([0])
         self._hashes = vec[i32]([0])
         self._next = vec[i32]([_NO_SLOT])
-        """The next slot of the same chain."""
         self._first = vec[i32]([_NO_SLOT] * _FIRST_CHAINS)
-        """The first slot of each chain. Their number is a power of two."""
+        """The first slot of each bucket. The length is a power of two."""
         self._free = array("I")
 
     def call_id(self, slot: int) -> str:
@@ -58,7 +59,7 @@ class _SlotIndex:
         return hashed & (len(self._first) - 1)
 
     def add(self, call_id: str, body: bytes, closed_at_ms: int) -> int:
-        """Give a slot to a call that has none."""
+        """Allocate a slot for a call that is not in the index."""
         hashed = hash(call_id) & _HASH_MASK
         if self._free:
             slot = self._free.pop()
@@ -86,7 +87,7 @@ class _SlotIndex:
                 self._link(slot)
 
     def empty(self, slot: int) -> None:
-        """Remove the record. No other call gets the slot before `release`."""
+        """Remove the slot's record. The slot is not reused until `release`, as an expiry queue still refers to it."""
         self.bodies[slot] = b""
         chain = self._chain(self._hashes[slot])
         before = int(self._first[chain])
@@ -102,10 +103,10 @@ class _SlotIndex:
 
 
 class MemoryTable:
-    """A ClosedStore in memory.
+    """An in-memory ClosedStore.
 
-    Each slot that is not free waits in one place: `_periods`, `_soon` or `_given`. It waits for its time or an earlier
-    one, because it keeps its place when a ledger is prolonged or a call closes again.
+    Every allocated slot is in exactly one expiry queue: `_slots_by_period`, `_expiring_soon` or `_expiring_now`. A slot
+    is not moved when its call closes again or its ledger is extended, so it may come up early and be rescheduled.
     """
 
     def __init__(self) -> None:
@@ -113,27 +114,24 @@ class MemoryTable:
         self._slots = _SlotIndex()
         self._late: set[str] = set()
         self._periods: dict[int, array[int]] = {}
-        """The slots of each period of time, in any order."""
+        """Slots by `closed_at_ms // _PERIOD_MS`, unordered within a period."""
         self._next_periods: list[int] = []
-        """A heap of the keys of `_periods`."""
         self._soon: list[tuple[int, int]] = []
-        """A heap of (time, slot) for the periods that have begun."""
+        """A heap of (time, slot) for the periods that the expiry cutoff has reached."""
         self._given: list[int] = []
-        """The slots that `due` has named in this transaction."""
+        """The slots that `list_closed_before` returned in this transaction."""
         self._staged: list[ChangedCall] = []
         self._frame = frame("call_record")
         self._decode = own_decoder("call_record")
 
     def records(self) -> Iterator[CallRecord]:
-        """The records of all calls and ledgers."""
         return (self._record(slot) for slot, body in enumerate(self._slots.bodies) if body)
 
     def late_calls(self) -> Iterator[CallRecord]:
-        """The records of closed calls whose effect may still exist."""
+        """Yield the closed calls whose side effect may still exist."""
         return (self._record(self._slots.find(call_id)) for call_id in sorted(self._late))
 
     def recall(self, call_id: str) -> CallRecord | None:
-        """The record of a closed call."""
         slot = self._slots.find(call_id)
         return None if slot == _NO_SLOT else self._record(slot)
 
@@ -142,7 +140,7 @@ class MemoryTable:
         return record
 
     def put(self, record: CallRecord, value: bytes = b"") -> None:
-        """Keep a record if it is closed, or else remove its call. `value` is its row in the topic, if that is known."""
+        """Store a closed call, or remove an open one. Pass its `epoch-table` row as `value` to avoid re-encoding."""
         if record.closed_at_ms is not None and value.startswith(self._frame):
             self.put_closed(record.call_id, value[FRAME_BYTES:], record.closed_at_ms, is_late(record))
         else:
@@ -156,7 +154,7 @@ class MemoryTable:
             self.put_closed(change.call_id, change.body(), record.closed_at_ms, is_late(record))
 
     def put_closed(self, call_id: str, body: bytes, closed_at_ms: int, has_late_effect: bool) -> None:
-        """Keep a closed call. `body` is the Avro bytes of its record, without a header."""
+        """Store a closed call. `body` is its Avro record without the frame header."""
         slots = self._slots
         slot = slots.find(call_id)
         if slot != _NO_SLOT and slots.closed_at_ms[slot] <= closed_at_ms:
@@ -173,21 +171,18 @@ class MemoryTable:
             self._late.discard(call_id)
 
     def remove(self, call_id: str) -> None:
-        """Remove a call, if it is here."""
         slot = self._slots.find(call_id)
         if slot != _NO_SLOT:
             self._slots.empty(slot)
             self._late.discard(call_id)
             self.closed_calls -= not is_ledger_key(call_id)
 
-    # ---- forgetting -----------------------------------------------------------------------------------------------
-
     def due(self, before_ms: int) -> list[tuple[int, str]]:
-        """(closed_at_ms, call_id) of the calls that closed before `before_ms`, oldest first."""
+        """Return (closed_at_ms, call_id) for the calls that closed before `before_ms`, oldest first."""
         slots, found = self._slots, []
         while self._next_periods and self._next_periods[0] * _PERIOD_MS < before_ms:
             for slot in self._periods.pop(heapq.heappop(self._next_periods)):
-                # A ledger that was prolonged by years goes back to `_periods` soon, where it needs less memory.
+                # Cap the time, so that a ledger extended by years soon returns to the more compact period arrays.
                 heapq.heappush(self._soon, (min(int(slots.closed_at_ms[slot]), before_ms + _PERIOD_MS), slot))
         while self._soon and self._soon[0][0] < before_ms:
             slot = heapq.heappop(self._soon)[1]
@@ -199,7 +194,6 @@ class MemoryTable:
         return sorted(found)
 
     def _wait(self, slot: int) -> None:
-        """Let a slot wait for its time, or release it if it is empty."""
         if not self._slots.bodies[slot]:
             self._slots.release(slot)
             return
@@ -210,24 +204,22 @@ class MemoryTable:
             heapq.heappush(self._next_periods, period)
         waiting.append(slot)
 
-    # ---- a transaction --------------------------------------------------------------------------------------------
-
     def stage(self, ended: TableChanges, rows: list[Change]) -> None:
-        """Prepare the changes of a transaction. It needs no rows, because most transactions do not write the topic."""
+        """Stage a transaction's changes. `rows` is ignored, as most transactions do not write `epoch-table`."""
         self.stage_changes(changes_of(ended))
 
     def stage_changes(self, changes: list[ChangedCall]) -> None:
-        """Prepare the changes of a transaction whose records the caller has already encoded."""
+        """Like `stage`, but share the encoded records with the caller."""
         self._staged = changes
 
     def commit(self) -> None:
-        """Apply the prepared changes."""
         for change in self._staged:
             self._apply(change)
+        # This only resets the per-transaction state.
         self.undo()
 
     def undo(self) -> None:
-        """Drop the prepared changes. The slots that were due wait again, or are released if their calls are gone."""
+        """Drop the staged changes. Reschedule the expiring slots, or release them if their calls were removed."""
         for slot in self._given:
             self._wait(slot)
         self._staged = []

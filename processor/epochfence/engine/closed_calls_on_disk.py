@@ -1,18 +1,8 @@
-"""A table larger than memory: closed calls are in a store on disk, open ones also in memory.
+"""The interfaces for storing closed (finished) calls, and an implementation on a sorted key-value store.
 
-The store copies one partition of `epoch-table` with its checkpoint. It is written after the commit, so a crash can
-leave it one transaction behind. Then a start folds that transaction again. If the store is wrong in any
-way, it is emptied and filled from the topic.
-
-Keys, after four bytes for the partition:
-
-    o call_id              the record of an open call, as in the topic
-    c call_id              the record of a closed call
-    l call_id              empty. The effect of this closed call may still exist, or did so earlier
-    t closed_at_ms call_id empty. It gives the order of forgetting. A call that closed twice may have two entries
-    s                      the number of closed calls, and the checkpoint
-
-A ledger is stored like a closed call, but it is not counted. Its key begins with NUL.
+`StoredTable` is a local copy of one partition of the `epoch-table` topic, so that only open calls need memory. It is
+written after the Kafka commit, so a crash can leave it one transaction behind, which recovery replays. An invalid store
+is cleared and refilled from the topic.
 """
 
 from collections.abc import Iterable, Iterator
@@ -28,63 +18,73 @@ from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
 _FILL_RECORDS: Final = 5_000
-"""How many records are written at once while a store is filled."""
 
 
 class KeyValueStore(Protocol):
-    """A store of sorted keys with values. Failures raise EpochfenceError."""
+    """A sorted key-value store. Failures raise EpochfenceError."""
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key."""
+        """Return the value, or None if the key is missing."""
 
     def write(self, changes: list[Change]) -> None:
-        """Write all changes, or none if the process ends meanwhile. If a key occurs twice, the later change wins."""
+        """Write the changes atomically. The last change to a key wins."""
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The pairs from `start` to before `end`, in the order of the keys."""
+        """Yield the pairs in [start, end) in key order."""
 
     def remove(self, start: bytes, end: bytes) -> None:
-        """Delete the pairs that `scan` would give."""
+        """Delete the keys in [start, end)."""
 
 
 class ClosedStore(ClosedCalls, Protocol):
-    """The closed calls of a partition as bytes: in a MemoryTable, or in a TableStore. One thread owns it."""
+    """Transactional storage for a partition's closed calls: a MemoryTable or a TableStore. Not thread-safe."""
 
     @property
     def closed_calls(self) -> int:
-        """The number of calls that are only in the store."""
+        """The number of closed calls, excluding ledgers."""
 
     def late_calls(self) -> Iterator[CallRecord]:
-        """The records of closed calls whose effect may still exist. Raises DecodeError."""
+        """Yield the closed calls whose side effect may still exist. Raises DecodeError."""
 
     def stage(self, ended: TableChanges, rows: list[Change]) -> None:
-        """Prepare the changes of a transaction. `rows` are its `table_rows`."""
+        """Stage a transaction's changes.
+
+        `rows` is their encoded form: a checkpoint tombstone, the changed calls, the expired calls, the new checkpoint.
+        """
 
     def commit(self) -> None:
-        """Write the prepared changes after the commit."""
+        """Apply the staged changes once the log has committed."""
 
     def undo(self) -> None:
-        """Drop the prepared changes after an abort."""
+        """Drop the staged changes."""
 
 
 class TableStore(ClosedStore, Protocol):
-    """A store that outlasts the process, and so has the open calls too: `StoredTable`, or the table of a log's file."""
+    """A persistent store, which also holds the open calls: a StoredTable or a FileTable."""
 
     def checkpoint(self) -> Checkpoint | None:
-        """The checkpoint of the store. Raises DecodeError."""
+        """Return the checkpoint that the store has reached, if any. Raises DecodeError."""
 
     def open_calls(self) -> Iterator[CallRecord]:
-        """The records of the calls that are not closed. Raises DecodeError."""
+        """Yield the calls that are not closed. Raises DecodeError."""
 
     def clear(self) -> None:
         """Empty the store."""
 
     def fill(self, rows: Iterable[Change]) -> None:
-        """Fill the store with these rows of the topic, in their order."""
+        """Replace the contents with these `epoch-table` rows, applied in order."""
 
 
 class StoredTable:
-    """Partition `number` in a store with sorted keys. See TableStore."""
+    """The TableStore of one partition in a KeyValueStore.
+
+    Every key starts with the four-byte partition number, followed by:
+    - `o` call_id: the record of an open call
+    - `c` call_id: the record of a closed call, or of a ledger (a named list, whose key starts with NUL)
+    - `l` call_id: marks a *lingering* call, a closed one whose side effect may still exist. The mark may be stale
+    - `t` closed_at_ms call_id: the expiry index. A call that closed twice may have two entries
+    - `s`: the number of closed calls (eight bytes), then the checkpoint
+    """
 
     def __init__(self, number: int, store: KeyValueStore, decoder: OutputDecoder) -> None:
         self._store = store
@@ -97,50 +97,40 @@ class StoredTable:
         self._standing = self._all + b"s"
         self._staged: list[Change] = []
         self._recalled: set[str] = set()
-        """Closed calls that were read since the last commit. If they change, they were already counted as closed."""
+        """Closed calls read since the last commit. They are already counted, which `stage` must allow for."""
         self._recalled_late: set[bytes] = set()
-        """The recalled calls whose effect may still exist."""
         self._recalled_times: dict[bytes, bytes] = {}
-        """The entries for the order of forgetting of the ledgers that were read since the last commit."""
+        """The expiry index key of each ledger read since the last commit."""
         self._oldest_ms = 0
-        """No closed call is older than this, so a scan can begin here."""
+        """A lower bound on all closing times, where expiry scans start."""
         standing = store.get(self._standing)
         self._closed_calls = 0 if standing is None else int.from_bytes(standing[:8], "big")
         self._staged_closed = 0
 
     @property
     def closed_calls(self) -> int:
-        """The number of calls that are only in the store."""
         return self._closed_calls
 
-    # ---- a start --------------------------------------------------------------------------------------------------
-
     def checkpoint(self) -> Checkpoint | None:
-        """The checkpoint of the store. Raises DecodeError."""
         standing = self._store.get(self._standing)
         return None if standing is None else self._decoder.checkpoint(standing[8:])
 
     def open_calls(self) -> Iterator[CallRecord]:
-        """The records of the calls that are not closed. Raises DecodeError."""
         for _, value in self._store.scan(self._open, _after(self._open)):
             yield self._decoder.record(value)
 
     def late_calls(self) -> Iterator[CallRecord]:
-        """The records of closed calls whose effect may still exist. Raises DecodeError."""
         for key, _ in self._store.scan(self._late, _after(self._late)):
             value = self._store.get(self._closed + key[len(self._late) :])
             if value is not None and is_late(record := self._decoder.record(value)):
                 yield record
 
     def clear(self) -> None:
-        """Empty the store."""
         self._store.remove(self._all, _after(self._all))
         self._closed_calls = 0
         self.undo()
 
     def fill(self, rows: Iterable[Change]) -> None:
-        """Fill the store with these rows of the topic, in their order. `open_calls` reports a value that is no
-        record."""
         self.clear()
         standing: bytes | None = None
         for key, value in rows:
@@ -153,6 +143,7 @@ class StoredTable:
             if len(self._staged) >= _FILL_RECORDS:
                 self._write()
         self._write()
+        # Starting at \1 skips the ledgers.
         self._closed_calls = sum(1 for _ in self._store.scan(self._closed + b"\1", _after(self._closed)))
         if standing is not None:
             self._stand_at(self._closed_calls, standing)
@@ -161,20 +152,19 @@ class StoredTable:
     def _put_row(self, key: bytes, value: bytes) -> None:
         try:
             self._put(self._decoder.record(value), key, value)
-        except DecodeError:  # a later record of the topic may replace it
+        except DecodeError:
+            # A later row may replace this one. If none does, `iter_open_calls` raises the error.
             self._staged += ((self._open + key, value), (self._closed + key, None))
 
-    # ---- ClosedCalls, for the fold --------------------------------------------------------------------------------
-
     def recall(self, call_id: str) -> CallRecord | None:
-        """The record of a closed call."""
         value = self._store.get(self._closed + call_id.encode())
         if value is None:
             return None
         try:
             record = self._decoder.record(value)
         except DecodeError as error:
-            self._store.remove(self._standing, _after(self._standing))  # so that the next start fills the store again
+            # Deleting the checkpoint makes the next startup refill the store.
+            self._store.remove(self._standing, _after(self._standing))
             raise StoreError(f"the store has no valid record of a call: {error}. The next start fills it") from None
         if is_ledger_key(call_id):
             key = call_id.encode()
@@ -186,8 +176,7 @@ class StoredTable:
         return record
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
-        """(closed_at_ms, call_id) of calls that closed before `before_ms`, oldest first. The commit deletes these
-        entries."""
+        """Return (closed_at_ms, call_id) pairs, oldest first, and stage the deletion of their index entries."""
         found: list[tuple[int, str]] = []
         if before_ms <= self._oldest_ms:
             return found
@@ -203,14 +192,12 @@ class StoredTable:
         self._oldest_ms = oldest_ms
         return found
 
-    # ---- a transaction --------------------------------------------------------------------------------------------
-
     def stage(self, ended: TableChanges, rows: list[Change]) -> None:
-        """Prepare the changes of a transaction. `rows` are its `table_rows`."""
         for record, (key, value) in zip(ended.changed.values(), rows[1:], strict=False):
             assert value is not None
             if key in self._recalled_times:
-                self._staged.append((self._recalled_times[key], None))  # it could stay for years
+                # Delete the ledger's old index entry now, as it may not expire for years.
+                self._staged.append((self._recalled_times[key], None))
             self._put(record, key, value)
             if not is_ledger_key(record.call_id):
                 self._staged_closed += (record.closed_at_ms is not None) - (record.call_id in self._recalled)
@@ -225,7 +212,8 @@ class StoredTable:
         else:
             time = self._times + _sortable(record.closed_at_ms) + key
             self._staged += ((self._open + key, None), (self._closed + key, value), (time, b""))
-            self._oldest_ms = min(self._oldest_ms, record.closed_at_ms)  # the oldest may be a ledger in the future
+            # The bound may come from a ledger, whose closing time can be in the future.
+            self._oldest_ms = min(self._oldest_ms, record.closed_at_ms)
         if record.closed_at_ms is not None and is_late(record):
             self._staged.append((self._late + key, b""))
         elif key in self._recalled_late:
@@ -240,13 +228,11 @@ class StoredTable:
         self._staged.append((self._standing, closed_calls.to_bytes(8, "big") + checkpoint))
 
     def commit(self) -> None:
-        """Write the prepared changes after the commit."""
         self._write()
         self._closed_calls += self._staged_closed
         self._begin()
 
     def undo(self) -> None:
-        """Drop the prepared changes after an abort."""
         self._staged = []
         self._oldest_ms = 0
         self._begin()
@@ -262,13 +248,13 @@ class StoredTable:
 
 
 def keep(table: ClosedStore, ended: TableChanges, checkpoint: Checkpoint) -> None:
-    """Write a committed transaction that was folded again."""
+    """Stage and commit changes that the log already contains. Used by recovery."""
     table.stage(ended, list(rows_of(changes_of(ended), checkpoint)))
     table.commit()
 
 
 def is_late(record: CallRecord) -> bool:
-    """Whether an effect of a closed call may still exist."""
+    """Whether a closed call's side effect may still exist."""
     return record.may_stand or record.has_flagged_effect
 
 
@@ -277,5 +263,5 @@ def _sortable(time_ms: int) -> bytes:
 
 
 def _after(prefix: bytes) -> bytes:
-    """The first key after all keys with this prefix."""
+    """Return the first key after all keys with this prefix."""
     return (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")

@@ -1,4 +1,4 @@
-"""Says whether the hot path, the code between the fetch of a record and its decision, runs as compiled code."""
+"""Reports whether the hot path (from fetching a record to deciding it) is compiled with mypyc."""
 
 from functools import cache
 from importlib.machinery import EXTENSION_SUFFIXES
@@ -7,11 +7,10 @@ from importlib.util import find_spec
 
 @cache
 def is_compiled() -> bool:
-    """Whether this installation has the compiled code that hatch_build.py makes. It does not load that code."""
+    """Whether the extension modules built by hatch_build.py are installed. Does not import them."""
     spec = find_spec("epochfence.engine.task")
     return spec is not None and str(spec.origin).endswith(tuple(EXTENSION_SUFFIXES))
 
 
 def hot_path() -> str:
-    """`compiled` or `interpreted`."""
     return "compiled" if is_compiled() else "interpreted"

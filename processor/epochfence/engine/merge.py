@@ -1,10 +1,10 @@
-"""Merges the four inputs of a partition into one order (protocol, *Merge order*).
+"""Merges a partition's four input topics by broker timestamp (docs/protocol.md, "Merge order").
 
-It keeps the next record of each input and waits until each input has one or is at its end. Then it takes the record
-with the lowest broker timestamp. If two are equal, the order is ToolCall, Result, Compensation, Timeout. Without the
-merge, a backlog would give every timeout before the result that was in time.
+Without this, a processor working through a backlog could decide a timeout before a result that arrived in time. The
+merge emits a record only when every input either has one buffered or has reached its end. Ties are broken in the order
+ToolCall, Result, Compensation, Timeout.
 
-Records that are held (timeout_gate.py) stay in their queue, and the other inputs pass them.
+Records on hold (timeout_gate.py) stay queued while the other inputs overtake them.
 """
 
 from bisect import bisect_left
@@ -26,17 +26,16 @@ _INPUTS: Final = len(INPUT_TOPICS)
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class InputRecord:
-    """A record of one of the four inputs. `input` is its index in INPUT_TOPICS."""
+    """A fetched record. `input_index` is the index of its topic in INPUT_TOPICS."""
 
     order: int
-    """Its place in the merge: the broker's timestamp, then the kind of event."""
+    """The broker timestamp and the tie-breaking rank, packed into one integer."""
     timestamp_ms: int
     input: int
     offset: int
     key: bytes | None
     value: bytes | None
     size: int
-    """The bytes of key and value."""
 
     def __init__(
         self, order: int, timestamp_ms: int, input: int, offset: int, key: bytes | None, value: bytes | None
@@ -51,18 +50,18 @@ class InputRecord:
 
 
 class _Queue:
-    """The waiting records of one input. It is a list, because compiled code reads a list much faster than a deque."""
+    """One input's buffered records. A list, because compiled code indexes it much faster than a deque."""
 
     def __init__(self, position: int) -> None:
         self.records: list[InputRecord] = []
         self.taken = 0
-        """The number of records at the front that the current `take` has taken."""
+        """How many leading records the running `take` has consumed."""
         self.bytes = 0
         self.is_at_end = False
         self.position = position
         self.held_from: int | None = None
         self.free = 0
-        """The number of records at the front that the current `take` may take."""
+        """How many leading records were not on hold when `take` started."""
         self.last_taken_ms = -1
 
     def count_free(self) -> int:
@@ -78,11 +77,11 @@ class Merge:
     """The queues of the four inputs of a partition. Offer records as they are fetched, and take them in merge order."""
 
     def __init__(self, positions: Sequence[int]) -> None:
-        """`positions` has the first offset to fetch of each input."""
+        """`positions` is the first offset to fetch for each input."""
         self._queues = [_Queue(position) for position in positions]
 
     def offer(self, input: int, timestamp_ms: int, offset: int, key: bytes | None, value: bytes | None) -> None:
-        """Add a fetched record. Its input may have more now."""
+        """Buffer a fetched record. This clears the input's end mark, as more may follow."""
         record = InputRecord(timestamp_ms * _INPUTS + _RANK[input], timestamp_ms, input, offset, key, value)
         queue = self._queues[input]
         queue.records.append(record)
@@ -91,57 +90,57 @@ class Merge:
         queue.position = offset + 1
 
     def position(self, input: int) -> int:
-        """The offset after the newest record that was offered."""
+        """Return the offset after the newest offered record."""
         return self._queues[input].position
 
     def has_records(self) -> bool:
-        """Whether any input has a waiting record."""
         return any(queue.records for queue in self._queues)
 
     def has_free_records(self) -> bool:
-        """Whether any input has a waiting record that is not held."""
+        """Whether any buffered record is not on hold."""
         return any(queue.count_free() for queue in self._queues)
 
     def records(self, input: int) -> list[InputRecord]:
-        """The waiting records of an input. The caller must not change the list."""
+        """Return an input's buffered records. The caller must not modify the list."""
         return self._queues[input].records
 
     def newest_ms(self, input: int) -> int:
-        """The timestamp of the newest record that was offered, or -1."""
+        """Return the timestamp of the newest offered record, or -1."""
         queue = self._queues[input]
         return queue.records[-1].timestamp_ms if queue.records else queue.last_taken_ms
 
     def hold_from(self, input: int, offset: int | None) -> None:
-        """Take no record of the input from this offset on. None releases them."""
+        """Put the input's records from `offset` onward on hold. None releases them."""
         self._queues[input].held_from = offset
 
     def reached_end(self, input: int) -> None:
-        """The input has no more records for now. An end-of-partition event says so, or a position at the high
-        watermark. Offsets of records do not show it, because control records take offsets too."""
+        """Mark the input as fully fetched for now, so that the merge does not wait for it.
+
+        Call this on an end-of-partition event, or when the position equals the high watermark. Record offsets alone
+        cannot show the end, because transaction markers use offsets too.
+        """
         self._queues[input].is_at_end = True
 
     def has_end(self, input: int) -> bool:
-        """Whether the merge would not wait for the input after its waiting records."""
         return self._queues[input].is_at_end
 
     def is_at_end(self, input: int) -> bool:
-        """Whether the input has no waiting record and has probably reached its end."""
         return self._queues[input].is_at_end and not self._queues[input].records
 
     def doubt_end(self, input: int) -> None:
-        """The input may have more records. The merge waits for one, or for another end."""
+        """Make the merge wait for the input's next record or the next `mark_end`."""
         self._queues[input].is_at_end = False
 
     def waiting_for(self) -> list[int]:
-        """The inputs that the merge waits for: those with neither a record nor an end."""
+        """Return the inputs with neither a buffered record nor an end mark."""
         return [i for i, queue in enumerate(self._queues) if not queue.records and not queue.is_at_end]
 
     def buffered(self, input: int) -> tuple[int, int]:
-        """The number and the size of an input's waiting records."""
+        """Return the input's buffered (record count, bytes)."""
         return len(self._queues[input].records), self._queues[input].bytes
 
     def take(self, limit: int) -> list[InputRecord]:
-        """The next records in merge order, at most `limit`, as long as no input must be waited for."""
+        """Remove and return up to `limit` records in merge order, stopping when an input blocks."""
         taken: list[InputRecord] = []
         if self.waiting_for():
             return taken
@@ -166,7 +165,7 @@ class Merge:
         return taken
 
     def put_back(self, records: list[InputRecord]) -> None:
-        """Put back the last records of a `take`, which could not be decided yet."""
+        """Requeue the trailing records of a `take` that could not be decided yet."""
         for input, queue in enumerate(self._queues):
             own = [record for record in records if record.input == input]
             queue.records[:0] = own
@@ -178,7 +177,6 @@ class Merge:
 
 
 def _first(heads: list[_Queue]) -> _Queue:
-    """The queue with the next record."""
     first = heads[0]
     for queue in heads:
         if queue.next_order() < first.next_order():

@@ -1,9 +1,10 @@
-"""Recognizes events that were copied from another log without their decisions, as MirrorMaker copies them.
+"""Detects events that were copied from another log without their decisions, for example by MirrorMaker.
 
-An answer follows a dispatch, and names the offset of its ToolCall as its incarnation. If a copy shifts the offsets,
-or puts an answer before its ToolCall, the fold rejects the answer and dispatches a finished call again.
+A *reply* (a result, timeout or compensation) refers to its ToolCall by offset, in its `incarnation` field. If copying
+moves a ToolCall from offset 7 to 5, or appends it after its reply, the processor would reject the reply and dispatch a
+finished call again. The preflight check uses this module to prevent that.
 
-A shift lasts from its cause to the end of the partition. So the oldest and the newest answers are enough to find it.
+An offset shift persists to the end of the partition, so it is enough to sample the oldest and the newest replies.
 """
 
 from collections.abc import Iterator
@@ -22,7 +23,7 @@ class _Answer(NamedTuple):
 
 
 def sign_of_a_copy(history: PartitionHistory, facts: TopicFacts, decoders: tuple[EventDecoder, ...]) -> str | None:
-    """Why the events of a partition without decisions are a copy, or None: a call that none of its answers fits."""
+    """Describe a call that matches none of its replies, or return None. For a partition without decisions."""
     answers: dict[bytes | None, list[_Answer]] = {}
     for topic, decode in zip(facts.input_topics[1:], decoders[1:], strict=True):
         for key, answer in _sample(history, topic, decode):
@@ -55,7 +56,8 @@ def _sample(history: PartitionHistory, topic: str, decode: EventDecoder) -> Iter
             event = decode(record.key, record.value)
             if event is None or isinstance(event, ToolCall):
                 continue
-            if event.incarnation is not None and event.incarnation >= 0:  # a question names no call
+            # State queries have a negative incarnation and refer to no ToolCall.
+            if event.incarnation is not None and event.incarnation >= 0:
                 yield record.key, _Answer(event.incarnation, record.timestamp_ms)
 
 

@@ -1,17 +1,17 @@
-"""Restores the state of a partition at a start, or refuses if the log contradicts itself (protocol, *Checkpoint*).
+"""Restores a partition's state at startup, or raises LogError if the log is inconsistent. Writes to no topic.
 
-`decisions` is the truth up to the last decision that a checkpoint seals (protocol, *The seal*). Later ones are void and
-are decided again. `epoch-table` is a cache with a checkpoint of its own:
+The `decisions` topic is the source of truth. Each transaction writes a *run* of decisions, the last of which carries a
+checkpoint that *seals* the run. Decisions after the last seal are *void*: they come from a torn (partly visible)
+transaction and are decided again. See docs/protocol.md, "Checkpoint" and "The seal".
 
-- If it has the last sealed checkpoint, the start loads the table, and that is all.
-- If it has an older one, the start folds the missing decisions again from their inputs and compares them with the log.
-- If it has none, or one that no sealed decision carries, the start builds the table again from all decisions.
-  If the first ones are archived, it begins at the checkpoint that the archive has stated (log/archive_marks.py).
+The `epoch-table` topic caches the state of each call and has its own checkpoint:
+- If that is the last sealed checkpoint, recovery just loads the table.
+- If it is older, recovery replays the later decisions from their inputs and verifies them against the log.
+- If it is missing or matches no sealed decision, recovery rebuilds the table from all decisions. If the oldest are
+  archived, it starts at the *cut*, the checkpoint where the archive ends (log/archive_marks.py).
 
-If needed decisions or inputs are missing, or belong to other topics, the processor does not start. It writes nothing.
-
-A store on this machine (closed_calls_on_disk.py) is a cache of the table. If it is not far behind and the topic is
-complete, the start reads only the end of the topic.
+An optional local store (closed_calls_on_disk.py) caches the table in turn. If the store is recent and the table is up
+to date, only the end of `epoch-table` is read.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -54,9 +54,9 @@ _WAY_OUT = "restore the topic from a copy, or begin with an empty log under anot
 
 @dataclass(frozen=True, slots=True)
 class TableRewrite:
-    """The records that complete `epoch-table` (None deletes a key), and its new checkpoint.
+    """The writes that bring `epoch-table` up to date.
 
-    The checkpoint is None if the partition has no sealed decision yet.
+    A record of None deletes its key. `checkpoint` is None if the partition has no sealed decision yet.
     """
 
     records: dict[str, CallRecord | None]
@@ -65,7 +65,7 @@ class TableRewrite:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """The restored state of a partition. `rewrite` is None if the table was complete."""
+    """A partition's restored state. `rewrite` is None if `epoch-table` was up to date."""
 
     state: TaskState
     rewrite: TableRewrite | None
@@ -76,11 +76,16 @@ class GapError(LogError):
 
 
 class Recovery:
-    """Recovers one partition. `group_offsets` are the group's committed offsets in the order of INPUT_TOPICS.
+    """Recovers one partition.
 
-    `named_seq` is the seq of the checkpoint that the group's offsets name, or None. `stored` is the store for closed
-    calls, or None for the memory. A repair uses two options to look past one fault: `believe_table` False takes only
-    the checkpoint from the table, and `accept_gaps` accepts inputs that were deleted undecided.
+    - `group_offsets`: the consumer group's committed offsets, in INPUT_TOPICS order.
+    - `group_seq`: the checkpoint seq in the metadata of those offsets. Legacy releases did not record it.
+    - `store`: where closed calls are stored, or None to keep them in memory.
+    - `trust_table=False` ignores the table's records, and `accept_gaps` tolerates inputs that were deleted before being
+      decided. Both are for `epochfence repair`.
+
+    In the methods below, `bounds` is the offset range of `decisions`, `last` the last sealed decision or its
+    checkpoint, and `base` the checkpoint to roll forward from.
     """
 
     def __init__(
@@ -101,7 +106,7 @@ class Recovery:
     ) -> None:
         self._named_seq = named_seq
         self._is_torn = False
-        """Whether there are void decisions at the end."""
+        """Whether `decisions` ends with void decisions."""
         self._believe_table = believe_table
         self._accept_gaps = accept_gaps
         self._number = number
@@ -116,8 +121,7 @@ class Recovery:
         self._stored = stored
 
     def run(self) -> Recovered:
-        """The state of the partition. Raises LogError if the log contradicts itself, ClusterError if the cluster does
-        not answer."""
+        """Restore the partition. Raises LogError if the log is inconsistent, ClusterError if it is unreachable."""
         bounds = self._history.bounds(self._facts.decisions_topic)
         last = self._last_sealed(bounds)
         if last is not None:
@@ -140,12 +144,12 @@ class Recovery:
         self._refuse_missing_inputs([position.next_offset for position in last.inputs])
         return self._with_table(table, last, bounds)
 
-    # ---- decisions ------------------------------------------------------------------------------------------------
+    # ---- reading decisions -------------------------------------------------------------------------------------------
 
     def _last_sealed(self, bounds: Bounds) -> Decision | None:
-        """The newest decision whose checkpoint seals a run.
+        """Return the newest decision whose checkpoint seals a run.
 
-        It must also read the checkpoint before it, because a run that does not continue the sealed log is void.
+        The search widens until it includes the previous checkpoint, because a run that does not continue it is void.
         """
         for start in further_back(bounds):
             seal: Seal[LogRecord] = Seal()
@@ -156,7 +160,8 @@ class Recovery:
                     last, runs, missing = record, runs + 1, missing or seal.missing
             if runs > 1 or start == bounds.earliest:
                 if self._named_seq is None:
-                    missing = missing or seal.cut_off  # otherwise the group's offsets show a loss
+                    # With a group seq, `_require_last_decisions` detects this loss instead.
+                    missing = missing or seal.cut_off
                 if missing is not None:
                     raise self._gap(f"seq {missing} is missing")
                 self._is_torn = bool(seal.unsealed or seal.take_void())
@@ -164,7 +169,7 @@ class Recovery:
         return None
 
     def _refuse_lost_end(self, last: Decision | None) -> None:
-        """Refuse if the checkpoint that the group's offsets name is missing (protocol, *The seal*)."""
+        """Raise LogError if the group's offsets refer to a later checkpoint than the last sealed one."""
         seq = 0 if last is None else last.seq
         if self._named_seq is not None and self._named_seq > seq:
             raise self._refusal(
@@ -175,10 +180,10 @@ class Recovery:
             )
 
     def _refuse_lost_beginning(self, bounds: Bounds) -> None:
-        """Refuse if the first decisions are missing. With a complete table nothing is folded again, so this checks
-        them."""
+        """Raise LogError if `decisions` does not start at seq 1. Without a replay, nothing else would notice."""
         if bounds.earliest > 0:
-            return  # the broker says that the beginning was deleted
+            # The broker reports the oldest records as deleted, so a later seq is expected.
+            return
         record = next(iter(self._history.read(self._facts.decisions_topic, 0, bounds.high_watermark)), None)
         if record is not None:
             first = self._readable(record, self._outputs.glance)
@@ -202,9 +207,9 @@ class Recovery:
         )
 
     def _decisions_after(self, base: Checkpoint | None, bounds: Bounds) -> Iterator[list[LoggedDecision]] | None:
-        """The sealed runs after the one that ends with `base`, in order; None if no sealed run does.
+        """Return the sealed runs after `base` (all runs if `base` is None), or None if no run ends with `base`.
 
-        Without `base` it gives all runs. Raises LogError if the next ones are missing.
+        Raises LogError if the decisions directly after `base` were deleted.
         """
         seq, first_seq = 0 if base is None else base.seq, None
         for start in [bounds.earliest] if base is None else further_back(bounds):
@@ -215,6 +220,7 @@ class Recovery:
                 assert last is not None
                 first_seq = first.seq if first_seq is None else first_seq
                 if last.checkpoint == base:
+                    # The iterator is now positioned just after `base`.
                     return runs
                 if last.seq > seq:
                     break
@@ -226,7 +232,7 @@ class Recovery:
         return self._sealed_from(bounds.earliest, bounds)
 
     def _sealed_from(self, start: int, bounds: Bounds) -> Iterator[list[LoggedDecision]]:
-        """The sealed runs from an offset on. The beginning of the first one may be missing."""
+        """Yield the sealed runs from offset `start`. The first one may be truncated."""
         topic, end = self._facts.decisions_topic, bounds.high_watermark
         count, next_count = 0, 0
         for run in DecisionReader(self._history, topic, self._outputs).runs(Bounds(start, end)):
@@ -240,10 +246,10 @@ class Recovery:
             if run.counts:
                 yield run.decisions
 
-    # ---- a store --------------------------------------------------------------------------------------------------
+    # ---- restoring from a local store --------------------------------------------------------------------------------
 
     def _with_store(self, stored: TableStore, bounds: Bounds, last: Checkpoint | None) -> Recovered:
-        """Restore from the store. If the store is wrong, fill it again."""
+        """Restore from the local store, refilling it if it is stale or invalid."""
         if last is None or not self._table_topic.is_complete(last):
             return self._in_memory_first(stored, bounds, last)
         table = self._table_topic.already_in(stored, last)
@@ -257,7 +263,7 @@ class Recovery:
         return self._from(bounds, last, self._table_topic.load_into(stored, last))
 
     def _in_memory_first(self, stored: TableStore, bounds: Bounds, last: Checkpoint | None) -> Recovered:
-        """Restore as without a store, because the topic itself is incomplete, and then fill the store."""
+        """Restore in memory and then fill the store. Used when `epoch-table` itself is not up to date."""
         recovered = self._from(bounds, last, self._table_topic.load(believe=self._believe_table))
         state = recovered.state
         stored.clear()
@@ -267,10 +273,10 @@ class Recovery:
         state.stored = stored
         return recovered
 
-    # ---- a table and the decisions ---------------------------------------------------------------------------------
+    # ---- restoring from epoch-table ----------------------------------------------------------------------------------
 
     def _first_start(self, bounds: Bounds, table: Table) -> Recovered:
-        """Restore a partition without sealed decisions. A part of a first transaction may be visible."""
+        """Restore a partition without sealed decisions, discarding any table rows from a torn first transaction."""
         stale = table.all_records()
         self._refuse_emptied(bounds, table.checkpoint, bool(stale))
         offsets = [0] * len(INPUT_TOPICS)
@@ -279,8 +285,11 @@ class Recovery:
         return Recovered(TaskState(Partition(self._configured), RunningChain(), offsets), rewrite)
 
     def _refuse_emptied(self, bounds: Bounds, base: Checkpoint | None, has_records: bool) -> None:
-        """Refuse if the partition once had decisions. Offsets from old versions name no checkpoint. With them, any
-        record in the table and any offset counts as a sign of lost decisions."""
+        """Raise LogError if a partition without sealed decisions once had some.
+
+        Table rows or committed offsets indicate a loss, unless a torn first transaction can explain them. Legacy
+        offsets have no group seq, so for those it takes visible void decisions to assume a torn transaction.
+        """
         decided, of_this_topic = max(self._group_offsets, default=0), True
         if base is not None:
             name, topic_id = self._facts.decisions_topic, self._facts.decisions_topic_id
@@ -302,8 +311,7 @@ class Recovery:
         if base == last and self._believe_table:
             return Recovered(self._state(last, table), None)
         if base is not None and base.seq > last.seq and self._named_seq is None and not self._is_torn:
-            # An old version committed the offsets, and they name no checkpoint. So only this comparison can show a
-            # loss.
+            # Legacy offsets have no group seq, so a table that is ahead is the only evidence of lost decisions.
             raise self._refusal(
                 self._facts.decisions_topic,
                 f"epoch-table ends at seq {base.seq}, and the last decision has seq {last.seq}, before offset "
@@ -315,7 +323,7 @@ class Recovery:
             return self._rolled_forward(self._state(base, table), {}, missing, last)
         if base is not None:
             log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._number)
-        # Without a checkpoint the age of its records is unknown, so none is used.
+        # Without a valid checkpoint the table's records are of unknown age, so all are discarded.
         cut = self._cut(bounds, last)
         if cut is not None and (missing := self._decisions_after(cut, bounds)) is not None:
             empty = self._state(cut, Table(cut, {}, MemoryTable()))
@@ -324,7 +332,7 @@ class Recovery:
         return self._rolled_forward(state, table.all_records(), self._decisions_after(None, bounds) or iter(()), last)
 
     def _cut(self, bounds: Bounds, last: Checkpoint) -> Checkpoint | None:
-        """The oldest checkpoint that an archive has stated, of those whose later decisions are all there."""
+        """Return the oldest archive cut after which all decisions are still in the log."""
         first = next(self._history.read(self._facts.decisions_topic, *bounds), None) if bounds.earliest else None
         if first is None:
             return None
@@ -348,7 +356,7 @@ class Recovery:
         last: Checkpoint,
         cut: Checkpoint | None = None,
     ) -> Recovered:
-        """Fold the decisions after the table's checkpoint again. `stale` are records of the table to delete."""
+        """Replay `runs` onto `state`. The `stale` table records are deleted unless the replay recreates them."""
         self._refuse_to_fold_without(state.next_offsets)
         refold = Refold(self._number, self._history, self._facts, self._decoders, self._outputs, state, last, cut)
         changed = refold.run(runs)
@@ -358,7 +366,7 @@ class Recovery:
         rewrite.update({call_id: state.partition.record(call_id) for call_id in changed})
         return Recovered(state, TableRewrite(rewrite, last))
 
-    # ---- refusals -------------------------------------------------------------------------------------------------
+    # ---- validation --------------------------------------------------------------------------------------------------
 
     def _refuse_newer_rules(self, last: Decision) -> None:
         if last.rules_version > RULES_VERSION:

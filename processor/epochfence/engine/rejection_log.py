@@ -1,4 +1,7 @@
-"""Logs the inputs of misconfigured senders: the first of a kind at once, and then one line a minute with a count."""
+"""Rate-limited warnings about inputs that were rejected because their sender is misconfigured.
+
+The first rejection of a kind (reason, topic and sender) is logged immediately, later ones once a minute with a count.
+"""
 
 import time
 from collections.abc import Callable, Mapping
@@ -12,23 +15,22 @@ INTERVAL_S = 60.0
 
 
 class RejectionLog:
-    """The rate limit of one thread."""
+    """Counts and logs rejections. Not thread-safe."""
 
     def __init__(self, partition_count: int, clock: Callable[[], float] = time.monotonic) -> None:
         self._partition_count = partition_count
         self._clock = clock
         self._unlogged: dict[RejectionKind, int] = {}
-        """It also has the kinds that were logged within the interval, with 0."""
+        """Rejections not logged yet. A kind stays here with a count of 0 while it is muted."""
         self._quiet_until_s: dict[RejectionKind, float] = {}
 
     def add(self, rejected: Mapping[RejectionKind, int]) -> None:
-        """Count committed rejections, and write the lines that are due."""
+        """Count committed rejections and log the warnings that are due."""
         for kind, count in rejected.items():
             count_rejections(self._unlogged, kind, count)
         self.write_due()
 
     def write_due(self) -> None:
-        """Write a line for each kind whose interval is over."""
         if not self._unlogged:
             return
         now_s = self._clock()

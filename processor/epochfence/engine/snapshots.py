@@ -1,8 +1,11 @@
-"""Decides when a partition writes a snapshot, and restores its index after a start or an abort.
+"""Schedules a partition's snapshots, and rebuilds their index after a restart or an abort.
 
-A call's record does not say where its earlier decisions are. So a restore reads them from the last snapshot and the
-decisions after it. A log of an earlier release has no snapshot, and is read from the opening of its oldest unfinished
-call. That can take long, so it runs in a thread: the partition goes on deciding, and writes no snapshot meanwhile.
+A snapshot is a Kafka header on a decision. It lists the unfinished calls with *marks* (references to their decisions),
+so that readers need not scan the whole log. A call is identified by its incarnation, the offset that opened it.
+
+The restored call records have no marks, so these are read from the last snapshot and the decisions after it. A legacy
+log has no snapshot and is scanned from its oldest unfinished call. That can be slow, so it runs in a thread while the
+partition keeps deciding without snapshots.
 """
 
 import threading
@@ -23,16 +26,16 @@ from epochfence.wire.snapshots import encode_snapshot
 log = Log()
 
 INTERVAL = 1_000
-"""A snapshot is due after this many decisions. Each KiB of them counts as one more."""
+"""Decisions between two snapshots. Each KiB written counts as one more decision."""
 MAX_ENTRIES = 2_000
 MAX_HEADER_BYTES = 96 << 10
 _ENTRIES_PER_INTERVAL = 50
-"""A longer list is written less often, so that snapshots stay a small share of the bytes and of the work."""
+"""Larger snapshots are written proportionally less often, to bound their overhead."""
 _CLOCKS_DIFFER_MS = 600_000
 
 
 class LostEntry(NamedTuple):
-    """A call whose decisions before a start are not known. `entry` collects the later ones."""
+    """A call whose earlier marks must still be restored. `entry` collects the new ones meanwhile."""
 
     call_id: str
     opened_at_ms: int
@@ -40,13 +43,12 @@ class LostEntry(NamedTuple):
 
 
 Restored = dict[int, SnapshotEntry]
-"""Entries by incarnation."""
 Restore = Callable[[list[LostEntry], int], "Future[Restored]"]
-"""Begins `read_entries` for these calls, up to a `seq`."""
+"""Starts `read_entries` in the background for the given calls, up to the given seq."""
 
 
 class SnapshotWriter:
-    """The snapshots of one partition. Its task gives each decision to `index`."""
+    """Builds the snapshots of one partition. The partition's task records each decision in `index`."""
 
     def __init__(self, restore: Restore, interval: int = INTERVAL) -> None:
         self.index = UnfinishedIndex()
@@ -59,7 +61,7 @@ class SnapshotWriter:
         self._restoring: Future[Restored] | None = None
 
     def begin_at(self, seq: int, unfinished: Iterable[CallRecord]) -> None:
-        """Begin with the committed state after the decision `seq`."""
+        """Reset the index to the committed state after decision `seq`."""
         self.index.entries = {}
         self._lost = []
         self._lost_until_seq = seq
@@ -75,7 +77,10 @@ class SnapshotWriter:
             self._restoring = self._restore(self._lost, seq)
 
     def header_for(self, checkpoint: Checkpoint, transaction_bytes: int, room_bytes: int) -> bytes | None:
-        """End a transaction. Returns the snapshot for its last decision, if one is due and fits into `room_bytes`."""
+        """Return a snapshot header for a transaction's last decision, if one is due and there is room for it.
+
+        Call this once per transaction.
+        """
         self._bytes += transaction_bytes
         max_entries = min(len(self.index.entries), MAX_ENTRIES)
         interval = self._interval * max(1, max_entries // _ENTRIES_PER_INTERVAL)
@@ -95,7 +100,7 @@ class SnapshotWriter:
         self._bytes = 0
 
     def _finish_restore(self, seq: int) -> bool:
-        """Add the restored decisions to the index, if they have been read. A failed restore is retried later."""
+        """Merge the restored marks into the index. Return False if the restore is running or must be retried."""
         if self._restoring is None:
             self._restoring = self._restore(self._lost, self._lost_until_seq)
         if not self._restoring.done():
@@ -110,7 +115,7 @@ class SnapshotWriter:
         for call_id, _, later in self._lost:
             if entries.get(call_id) is later:
                 entries[call_id] = _joined(restoring.result()[later.incarnation], later)
-        # A call whose decisions are all deleted is unknown to a full read too.
+        # Drop calls whose decisions were all deleted: a full scan would not find them either.
         readable = [item for item in entries.items() if item[1].marks]
         self.index.entries = dict(sorted(readable, key=lambda item: item[1].first_seq))
         self._lost = []
@@ -127,7 +132,7 @@ def _joined(earlier: SnapshotEntry, later: SnapshotEntry) -> SnapshotEntry:
 def read_entries(
     history: PartitionHistory, topic: str, decoder: OutputDecoder, lost: list[LostEntry], until_seq: int
 ) -> Restored:
-    """The entries of these calls after the decision `until_seq`."""
+    """Read the snapshot entries of these calls as of decision `until_seq`."""
     earliest, end = history.bounds(topic)
 
     def decisions(calls: list[LostEntry], start: int) -> Iterator[Decision]:
@@ -143,13 +148,14 @@ def read_entries(
         restored = _empty_entries(lost) if found.snapshot.read_from_seq == found.snapshot.seq else {}
         restored |= {entry.incarnation: entry for entry in found.snapshot.entries}
         _add_all(restored, decisions(lost, found.offset))
-    # 2. The calls that it does not cover, from their openings. 3. From the beginning, if the clocks have misled step 2.
+    # 2. For calls that it does not cover, seek to the time when they were opened.
     rest = [call for call in lost if call.entry.incarnation not in restored]
     if rest and isinstance(history, TimedHistory):
         since_ms = max(0, min(call.opened_at_ms for call in rest) - _CLOCKS_DIFFER_MS)
         restored |= _empty_entries(rest)
         opened = _add_all(restored, decisions(rest, history.offset_at(topic, since_ms)))
         rest = [call for call in rest if call.entry.incarnation not in opened]
+    # 3. If clock skew made that seek miss a call's first decision, scan from the beginning.
     if rest:
         restored |= _empty_entries(rest)
         _add_all(restored, decisions(rest, earliest))
@@ -161,7 +167,7 @@ def _empty_entries(lost: list[LostEntry]) -> Restored:
 
 
 def _add_all(entries: Restored, decisions: Iterable[Decision]) -> set[int]:
-    """Add the decisions that the entries lack. Returns the incarnations whose openings were among them."""
+    """Add the missing marks to `entries`. Return the incarnations whose first decision was seen."""
     opened = set()
     for decision in decisions:
         mark = mark_of(decision)
@@ -174,9 +180,9 @@ def _add_all(entries: Restored, decisions: Iterable[Decision]) -> set[int]:
 
 
 class BackgroundRestores:
-    """Runs the restores of a worker, at most one for each partition.
+    """Runs `read_entries` in threads, at most one per partition.
 
-    `open_history` gets the number of a partition, and a function that says when the reading must stop.
+    `open_history` is called with the partition and a `should_stop` callback.
     """
 
     def __init__(
@@ -191,7 +197,7 @@ class BackgroundRestores:
         self._stops: dict[int, threading.Event] = {}
 
     def start(self, number: int, lost: list[LostEntry], until_seq: int) -> "Future[Restored]":
-        """Begin a restore, and stop the partition's earlier one."""
+        """Start a restore, cancelling the partition's previous one."""
         if number in self._stops:
             self._stops[number].set()
         stop = self._stops[number] = threading.Event()
@@ -211,6 +217,6 @@ class BackgroundRestores:
         return restored
 
     def stop(self, but: Iterable[int] = ()) -> None:
-        """Stop the restores of all partitions but these. Each thread ends after its next answer from the cluster."""
+        """Cancel the restores of all partitions not in `exclude`. Each thread exits after its next broker response."""
         for number in self._stops.keys() - but:
             self._stops[number].set()

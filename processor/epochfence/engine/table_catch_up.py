@@ -1,7 +1,8 @@
-"""Brings a restored table up to date. It folds the newer decisions again and compares the result with the log.
+"""Brings a restored table up to date by replaying the newer decisions, and verifies them against the log.
 
-`seq` gives the order, and each decision names its input. If the fold gives a different decision in any field, the log,
-the inputs or the fold have changed.
+Recovery calls this when the table is behind `decisions`. Each logged decision refers to its input record, which is
+passed through the fold (the deterministic decision function) again, in seq order. A different outcome means that the
+log, the inputs or the fold have changed, and raises LogError. A *run* is the decisions of one transaction.
 """
 
 from collections.abc import Iterable, Sequence
@@ -32,10 +33,11 @@ _PLACES: Final = {
 
 
 class Refold:
-    """Brings `state` up to the checkpoint `last`.
+    """Advances `state` to the checkpoint `last`.
 
-    With `cut`, the state is empty at that checkpoint, because earlier decisions are archived. The calls from before
-    were forgotten since, so their decisions are skipped. A ledger from before is taken up at its next entry.
+    `cut` is the checkpoint up to which decisions were archived; `state` is then empty at that point. Calls opened
+    before the cut have expired since, so their decisions are skipped. A ledger (a named list in the log) from before
+    the cut is reconstructed from its next entry.
     """
 
     def __init__(
@@ -62,10 +64,7 @@ class Refold:
         self._walk = Walk(number, facts, inputs, decoders)
 
     def run(self, runs: Iterable[Sequence[LoggedDecision]]) -> set[str]:
-        """Fold these runs of decisions again. Returns the calls that they touched.
-
-        Raises LogError at the first difference.
-        """
+        """Replay the runs and return the ids of changed or expired calls. Raises LogError at the first difference."""
         touched: set[str] = set()
         for run in runs:
             touched |= self._transaction(run)
@@ -78,14 +77,16 @@ class Refold:
         assert checkpoint is not None
         in_force = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         if partition.seq == 0:
-            partition.parameters = in_force  # the first transaction states its own parameters
+            # No earlier checkpoint exists, so the first transaction uses the parameters in its own.
+            partition.parameters = in_force
         for logged in run:
             assert logged.decision is not None
             self._one(logged.decision, checkpoint)
             self._state.chain.add_decision(self._outputs.chained(logged.value, logged.decision))
-        if self._first_incarnation is not None:  # a skipped decision may have moved it
+        # A skipped decision may have advanced the stream time.
+        if self._first_incarnation is not None:
             partition.stream_time_ms = max(partition.stream_time_ms, checkpoint.stream_time_ms)
-        # The processor's clock limited the stream time. The checkpoint has the result.
+        # The processor capped the stream time at its wall clock. The checkpoint stands in for that clock here.
         ended = partition.end_transaction(checkpoint.stream_time_ms, in_force)
         head = self._state.chain.next_head()
         if partition.stream_time_ms != checkpoint.stream_time_ms:
@@ -118,7 +119,10 @@ class Refold:
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
     def _skips(self, logged: Decision, said: FoldInput, first_incarnation: int) -> bool:
-        """Whether the decision is about a call or a ledger from before the cut, and cannot be folded."""
+        """Return True if the decision cannot be replayed because its call or ledger predates the cut.
+
+        If it appends to such a ledger, restore the ledger instead and return False.
+        """
         partition, answer = self._state.partition, ledger_answer(logged)
         if answer is None:
             return logged.call_seq > 1 and partition.record(logged.call_id) is None
@@ -131,7 +135,7 @@ class Refold:
         return False
 
     def _passed_over(self, logged: Decision, checkpoint: Checkpoint) -> None:
-        """Apply a repair. The checkpoint of its transaction says how far it goes."""
+        """Replay a REPAIRED decision, which skips deleted input records up to the offset in `checkpoint`."""
         number = self._walk.number_of(logged.input)
         if number is None:
             raise self._divergence(logged, f"it answers a record of {logged.input.topic}, which is not an input")
@@ -149,7 +153,7 @@ class Refold:
                 raise self._divergence(logged, f"{name} differs: the fold gives another decision than the log")
 
     def _said(self, logged: Decision) -> FoldInput:
-        """The input record of the decision. It must be the next one of its input."""
+        """Read the decision's input record, which must be the next one in its topic."""
         at = logged.input
         place, said, skipped = self._walk.answer(logged)
         if said is None or skipped is not None or said.record.timestamp_ms != at.timestamp_ms:

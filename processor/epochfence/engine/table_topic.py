@@ -1,4 +1,8 @@
-"""Reads `epoch-table` at a start, into memory or into a store on disk."""
+"""Reads the `epoch-table` topic during recovery, into memory or into a local store.
+
+The topic has the latest record of each call under its call_id. One more row, under CHECKPOINT_KEY, says which decision
+the table is current to. Open calls are decoded; closed (finished) calls stay encoded in a store.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -22,31 +26,28 @@ from epochfence.wire.errors import DecodeError
 log = Log()
 
 Progress = Callable[[str, int, int], None]
-"""(topic, records so far, number of offsets). It is called now and then while a long topic is read."""
+"""Called periodically with (topic, offsets read, total offsets)."""
 
 REBUILD: Final = "`epochfence repair` rebuilds the table from decisions"
 PROGRESS_EVERY: Final = 10_000
 _NOT_FAR: Final = 100_000
-"""Up to this many decisions, folding them again is faster than reading the whole table."""
+"""Replaying up to this many decisions is faster than reading the whole table."""
 
 
 @dataclass(slots=True)
 class Table:
-    """The records of a partition's table and its checkpoint."""
-
     checkpoint: Checkpoint | None
     records: dict[str, CallRecord]
-    """The open calls."""
     stored: ClosedStore
 
     def all_records(self) -> dict[str, CallRecord]:
-        """The open calls, and the closed ones unless they are on disk."""
+        """Return the open calls, plus the closed ones if they are in memory."""
         closed = self.stored.records() if isinstance(self.stored, MemoryTable) else ()
         return {**{record.call_id: record for record in closed}, **self.records}
 
 
 class TableTopic:
-    """Partition `number` of `epoch-table`."""
+    """A reader for one partition of `epoch-table`."""
 
     def __init__(
         self, number: int, history: PartitionHistory, facts: TopicFacts, outputs: OutputDecoder, progress: Progress
@@ -60,7 +61,7 @@ class TableTopic:
         self._is_fused = is_compiled()
 
     def load(self, *, believe: bool) -> Table:
-        """Load the table into memory. With `believe` False it takes only the checkpoint. Raises TableFaultError."""
+        """Load the table into memory, or only its checkpoint if not `trust_records`. Raises TableFaultError."""
         records: dict[str, CallRecord] = {}
         closed = MemoryTable()
         standing: bytes | None = None
@@ -93,12 +94,14 @@ class TableTopic:
         if value is None:
             closed.remove(call_id)
             return
+        # Fast path: compiled code recognizes ordinary closed calls without building a CallRecord.
         closed_at_ms = closing_time_ms(self._reader, key, value) if self._is_fused else None
         if closed_at_ms is not None:
             closed.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, has_late_effect=False)
             return
         record = self._outputs.record(value)
-        if record.call_id != call_id:  # no processor has written it. A table that is built again must delete its key
+        # No processor writes such a row. Keep it under its key, so that a rebuild deletes it.
+        if record.call_id != call_id:
             records[call_id] = record
             return
         closed.put(record, value)
@@ -106,7 +109,6 @@ class TableTopic:
             records[record.call_id] = record
 
     def _batches(self) -> Iterator[list[Change]]:
-        """All rows of the partition. This reports the progress."""
         start, end = self._history.bounds(self._name)
         unreported = PROGRESS_EVERY
         for rows in _read_rows(self._history, self._name, start, end):
@@ -124,10 +126,8 @@ class TableTopic:
         )
         return refusal(self._name, self._number, why, REBUILD, TableFaultError)
 
-    # ---- a store --------------------------------------------------------------------------------------------------
-
     def is_complete(self, last: Checkpoint) -> bool:
-        """Whether the table has the last checkpoint of `decisions`. Reads only its end."""
+        """Whether the table's checkpoint is `last`, that of `decisions`. Reads only the end of the topic."""
         bounds = self._history.bounds(self._name)
         for start in further_back(bounds):
             records = self._history.read(self._name, start, bounds.high_watermark)
@@ -140,7 +140,7 @@ class TableTopic:
         return False
 
     def already_in(self, stored: TableStore, last: Checkpoint) -> Table | None:
-        """The table from the store, if the store is not far behind `last`."""
+        """Load the table from the store. Return None if the store is invalid or too far behind `last`."""
         try:
             base = stored.checkpoint()
             if base is None or not _is_not_far(base, last):
@@ -151,7 +151,7 @@ class TableTopic:
             return None
 
     def load_into(self, stored: TableStore, last: Checkpoint) -> Table:
-        """Load the table into a store. It must have the checkpoint `last`. Raises TableFaultError."""
+        """Copy the topic, which must be at checkpoint `last`, into the store. Raises TableFaultError."""
         try:
             stored.fill(chain.from_iterable(self._batches()))
             return Table(last, {record.call_id: record for record in stored.open_calls()}, stored)
@@ -160,7 +160,7 @@ class TableTopic:
 
 
 def _read_rows(history: PartitionHistory, topic: str, start: int, end: int) -> Iterator[Rows]:
-    """Read the table's rows. Only the history of a cluster reads in batches. Any other gives one row at a time."""
+    """Read rows in batches if the history supports that (only Kafka's does), otherwise one at a time."""
     read_rows: Callable[[str, int, int], Iterator[Rows]] | None = getattr(history, "read_rows", None)
     if read_rows is not None:
         return read_rows(topic, start, end)
@@ -178,5 +178,4 @@ def _is_not_far(base: Checkpoint, last: Checkpoint) -> bool:
 
 
 def refusal(topic: str, number: int, why: str, way_out: str, kind: type[LogError] = LogError) -> LogError:
-    """The error for a refused start, with the reason and the way out."""
     return kind(f"{topic}[{number}]: {why}. Nothing was written; {way_out}")

@@ -1,9 +1,9 @@
-"""Decides what to write to `epoch-table`, and when.
+"""Encodes rows for the `epoch-table` topic, and schedules when to write them.
 
-The table is a cache: a start folds the decisions that it lacks again. Each partition that a transaction writes to makes
-its commit longer, and half of these partitions would belong to the table. A call that changes three times in a second
-would also be written three times. So most transactions do not write the tables. A later transaction writes the changes,
-one partition at a time. If no events come, a transaction of its own does.
+The table caches each call's state, and recovery replays any decisions that it is missing, so writes can be deferred.
+Writing it in every transaction would double the partitions per commit, which slows the commit, and would write a call
+once per change. Instead, changes are buffered and a later transaction flushes them, usually for one partition at a
+time. When no events arrive, a table-only transaction flushes the rest.
 """
 
 from collections.abc import Iterator, Mapping
@@ -19,14 +19,13 @@ from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, frame
 from epochfence.wire.own_codecs import own_encoder
 
 _SHORT_MAX_BEHIND: Final = 2_000
-"""The limit while transactions are short. A long list of calls would delay the readers."""
+"""The lag limit, in decisions, while transactions are small. A large flush would delay readers."""
 _MAX_BYTES: Final = 32 << 20
 _MAX_S: Final = 2.0
 _DUE_FROM: Final = 0.5
-"""From this share of a limit on, a transaction may write the table. It writes one at a time, so that no transaction is
-long."""
+"""A table may be flushed at this fraction of a lag limit. Doing one per transaction keeps transactions short."""
 TABLE_QUIET_S: Final = 0.05
-"""After this time without events a transaction only for the tables delays no decision."""
+"""Idle time after which a table-only transaction is unlikely to delay a decision."""
 _FRAME: Final = frame("call_record")
 _ENCODE: Final = own_encoder("call_record")
 
@@ -36,9 +35,9 @@ Change = tuple[bytes, bytes | None]
 
 @mypyc_attr(acyclic=True)
 class ChangedCall:
-    """The new state of a call or a ledger. A record of None means that it is forgotten.
+    """The new state of a call or ledger. `record` is None if it has expired.
 
-    The topic and the closed calls in memory need the same bytes at different times, so they are kept here.
+    The encoded record is cached, because the topic and the closed-call store need it at different times.
     """
 
     def __init__(self, call_id: str, record: CallRecord | None) -> None:
@@ -47,32 +46,29 @@ class ChangedCall:
         self._body: bytes | None = None
 
     def body(self) -> bytes:
-        """The Avro bytes of the record, without a header."""
+        """Return the Avro record without the frame header."""
         body = self._body
         if body is None:
             body = self._body = _ENCODE(self.record)
         return body
 
     def row(self) -> Change:
-        """Its row in the topic."""
         return self.call_id.encode(), None if self.record is None else _FRAME + self.body()
 
 
 def table_row(call_id: str, record: CallRecord | None) -> Change:
-    """The row for a call. A record of None means that the call is forgotten."""
     return ChangedCall(call_id, record).row()
 
 
 def table_rows(changes: Mapping[str, CallRecord | None], checkpoint: Checkpoint) -> list[Change]:
-    """The rows for these records by call_id, between the two rows of the checkpoint."""
     return list(rows_of([ChangedCall(call_id, record) for call_id, record in changes.items()], checkpoint))
 
 
 def rows_of(changes: list[ChangedCall], checkpoint: Checkpoint) -> Iterator[Change]:
-    """The rows of a transaction with these changes. Each is made when it is needed, so it is still in the CPU's cache.
+    """Yield a transaction's rows. They are encoded lazily, so each is still in the CPU cache when it is produced.
 
-    The first row deletes the old checkpoint, and the last one writes the new checkpoint. So if only a part of the
-    transaction becomes visible, the table has no checkpoint (protocol, *The seal*).
+    The first row deletes the old checkpoint and the last writes the new one. If only part of the transaction becomes
+    visible, the table thus has no checkpoint and is rebuilt (docs/protocol.md, "The seal").
     """
     yield (CHECKPOINT_KEY, None)
     for change in changes:
@@ -81,22 +77,22 @@ def rows_of(changes: list[ChangedCall], checkpoint: Checkpoint) -> Iterator[Chan
 
 
 def changes_of(ended: TableChanges) -> list[ChangedCall]:
-    """The changes of a transaction, changed calls before forgotten ones."""
+    """List a transaction's changed calls, followed by its expired ones."""
     changes = [ChangedCall(call_id, record) for call_id, record in ended.changed.items()]
     changes += [ChangedCall(call_id, None) for call_id in dict.fromkeys(ended.forgotten)]
     return changes
 
 
 class TableLag:
-    """The committed changes that a partition's table lacks."""
+    """A partition's committed changes that are not in `epoch-table` yet."""
 
     def __init__(self) -> None:
         self._lacks: dict[str, ChangedCall] = {}
         self.is_behind = False
-        """Whether the table lacks a transaction, even one without changed calls, because its checkpoint is then old."""
+        """True even if no call changed in the buffered transactions, because the table's checkpoint is outdated."""
 
     def with_changes(self, changes: list[ChangedCall]) -> list[ChangedCall]:
-        """Everything that the table lacks, with these changes, in the order of the last change."""
+        """Return the buffered changes merged with `changes`, ordered by last change."""
         if not self._lacks:
             return changes
         older = self._lacks.copy()
@@ -105,7 +101,6 @@ class TableLag:
         return [*older.values(), *changes]
 
     def add(self, changes: list[ChangedCall]) -> None:
-        """Add committed changes that the table does not have."""
         self.is_behind = True
         for change in changes:
             if change.call_id in self._lacks:
@@ -113,21 +108,19 @@ class TableLag:
             self._lacks[change.call_id] = change
 
     def clear(self) -> None:
-        """The table is complete."""
         self._lacks = {}
         self.is_behind = False
 
 
 class Lacks(NamedTuple):
-    """The decisions that a partition's table lacks if the open transaction does not write it."""
+    """The count and size of the decisions not reflected in a partition's table, including uncommitted ones."""
 
     decisions: int
     bytes: int
-    """The size of these decisions."""
 
 
 class TablePace:
-    """Chooses the tables that a worker's transactions write. Partitions are numbers, times are monotonic seconds."""
+    """Chooses the partitions whose tables a worker's transaction writes. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._behind_since_s: dict[int, float] = {}
@@ -135,11 +128,10 @@ class TablePace:
 
     @property
     def is_behind(self) -> bool:
-        """Whether any table is incomplete."""
         return bool(self._behind_since_s)
 
     def due(self, lacks: Mapping[int, Lacks], decisions: int, now_s: float) -> set[int]:
-        """The tables that the next transaction writes: all at their limit, and the one nearest to it."""
+        """Return the partitions to flush: all that reached a lag limit, or the closest if it is halfway there."""
         most = min(TABLE_MAX_BEHIND, max(_SHORT_MAX_BEHIND, 4 * decisions))
         shares = {number: self._share(number, lacking, most, now_s) for number, lacking in lacks.items()}
         due = {number for number, share in shares.items() if share >= 1}
@@ -153,10 +145,9 @@ class TablePace:
         return max(lacking.decisions / most, lacking.bytes / _MAX_BYTES, waits_s / _MAX_S)
 
     def is_due_alone(self, now_s: float) -> bool:
-        """Whether a transaction only for the tables is due."""
         return self.is_behind and now_s - self._committed_at_s >= TABLE_QUIET_S
 
     def committed(self, behind: set[int], now_s: float) -> None:
-        """A transaction is committed. The tables of the partitions in `behind` are still incomplete."""
+        """Record a commit. `behind` is the partitions that still have unwritten changes."""
         self._committed_at_s = now_s
         self._behind_since_s = {number: self._behind_since_s.get(number, now_s) for number in behind}

@@ -1,9 +1,14 @@
-"""Decides one partition: merge, decide, write, checkpoint, undo. worker.py connects it to Kafka.
+"""Decides the events of one partition, independently of where the log is stored.
 
-A task uses no client. It gets records and writes to a `Sink`: a transactional producer, or a log in memory. Its life is
-a series of transactions:
+The owner (process/worker.py or file/partition.py) drives a task through a series of transactions:
+1. `merge.offer` buffers the fetched records.
+2. `decide` applies them to the partition's state and writes one decision each to a `Sink`, such as a Kafka producer.
+3. `seal` writes the last decision with a checkpoint: the input offsets and a hash chain over inputs and decisions.
+4. `on_commit` makes the new state permanent, or `abort` restores the previous one.
 
-    offer … decide … decide … seal, and then `committed` after the commit, or `undo` after an abort
+The *fold* (protocol/) is the reference implementation of the rules. The *fused path* (fused/) is a compiled shortcut
+for common records, with the same output. An encoded decision is a *body* followed by a *tail*, which has the decision
+time and the optional checkpoint.
 """
 
 from collections.abc import Iterable
@@ -46,20 +51,19 @@ _COMPENSATIONS: Final[int] = INPUT_TOPICS.index("compensations")
 
 
 class CommitResult(NamedTuple):
-    """The result of a committed transaction."""
+    """What a committed transaction did, for the metrics and the watchdog."""
 
     ended: TableChanges
-    """Its changes of the table."""
     decided: dict[Answered, int]
-    """How many decisions of each kind, without those about ledgers."""
+    """Counts by (verdict, reason, orphaned_effect), excluding ledger decisions."""
     fell_back: int
-    """How many of its records the fold has decided, and not the fused path."""
+    """Records decided by the fold rather than the fused path."""
     doubts_ended: list[DoubtEnd]
-    """An item for each decision that has ended a doubt."""
+    """One item per decision that resolved a call in doubt (one with no result, but possibly an effect)."""
     rejected: dict[RejectionKind, int]
-    """How many inputs of misconfigured senders it has rejected."""
+    """Inputs rejected because their sender is misconfigured."""
     repeated_undos: int = 0
-    """How many of its decisions show that an undo ran twice."""
+    """Decisions that show that an undo ran twice."""
     escalated: tuple[tuple[str, int], ...] = ()
     """The call_id and live epoch of each decision with the verdict ESCALATE."""
 
@@ -73,24 +77,23 @@ class TaskState:
     next_offsets: list[int]
     """For each input, in the order of INPUT_TOPICS, the first offset without a decision."""
     stored: ClosedStore = field(default_factory=MemoryTable)
-    """It has all closed calls of the partition."""
+    """The closed calls. The open ones are in `partition`."""
 
     @property
     def calls(self) -> int:
-        """The number of calls in the table."""
         return len(self.partition.calls) + self.stored.closed_calls
 
     @property
     def head(self) -> Head:
-        """The last checkpoint."""
+        """The seq and hash of the last checkpoint."""
         return Head(self.partition.seq, self.chain.head.decisions)
 
 
 class PartitionTask:
-    """Decides partition `number` of the inputs. One thread owns it.
+    """The state and the open transaction of one partition. Not thread-safe.
 
-    `fused` says whether the fused path decides the records that it knows. By default it does if it is compiled.
-    With `snapshots`, its sink must be a SnapshotSink.
+    `fused` enables the fused path; the default is to use it if it is compiled. With `snapshots`, the sink must be a
+    SnapshotSink.
     """
 
     def __init__(
@@ -124,24 +127,22 @@ class PartitionTask:
         self._committed_offsets = list(state.next_offsets)
         self._next_offsets = list(state.next_offsets)
         self._held: bytes | None = None
-        """The body of the newest decision. It waits, because the last one of a transaction carries the checkpoint."""
+        """The newest decision, held back because the last one of a transaction must carry the checkpoint."""
         self._held_key = b""
         self._sealed: Checkpoint | None = None
         self._last: Checkpoint | None = None
-        """The checkpoint of the last commit by this task."""
         self._lag = TableLag()
         self._committed_seq = state.partition.seq
         self._table_seq = state.partition.seq
         """The seq of the last decision that `epoch-table` contains."""
         self._bytes = 0
-        """The size of the later decisions, including the decisions of aborted transactions."""
+        """The size of the decisions written after `_table_seq`, including aborted ones."""
         self._writes_table = False
         """Whether the last `seal` also wrote the table."""
         self._ended = TableChanges({}, [])
         self._changes: list[ChangedCall] = []
-        """The changes of `_ended`, with their bytes."""
+        """`_table_changes` with cached encodings."""
         self._decided: dict[Answered, int] = {}
-        """The decisions of the open transaction, counted by kind."""
         self._fell_back = 0
         self._doubts_ended: list[DoubtEnd] = []
         self._rejected: dict[RejectionKind, int] = {}
@@ -153,7 +154,6 @@ class PartitionTask:
         self.calls = state.calls
         """The number of calls in the table after the last commit."""
         self._unsealed_bytes = 0
-        """The size of the decisions since the last seal."""
         self._restart_snapshots()
 
     def _restart_snapshots(self) -> None:
@@ -162,13 +162,12 @@ class PartitionTask:
 
     @property
     def records(self) -> Iterable[CallRecord]:
-        """The records of all open calls and of all calls whose effect may still exist."""
+        """The open calls, and the closed ones whose side effect may still exist."""
         in_memory = (record for key, record in self._partition.calls.items() if not is_ledger_key(key))
         return chain(in_memory, self._stored.late_calls())
 
     @property
     def stream_time_ms(self) -> int:
-        """The partition's stream time."""
         return self._partition.stream_time_ms
 
     @property
@@ -178,7 +177,6 @@ class PartitionTask:
 
     @property
     def has_uncommitted(self) -> bool:
-        """Whether it has decisions in the open transaction."""
         return self._held is not None
 
     @property
@@ -188,30 +186,29 @@ class PartitionTask:
 
     @property
     def table_lacks(self) -> Lacks:
-        """The decisions that `epoch-table` lacks, including the decisions of the open transaction."""
+        """The decisions not reflected in `epoch-table`, including uncommitted ones."""
         return Lacks(self.seq - self._table_seq, self._bytes)
 
     @property
     def next_offsets(self) -> tuple[int, ...]:
-        """For each input, in the order of INPUT_TOPICS, the first offset without a decision. The decisions may not be
-        committed yet."""
+        """The next offset to decide for each of INPUT_TOPICS, counting uncommitted decisions."""
         return tuple(self._next_offsets)
 
     @property
     def committed_offsets(self) -> tuple[int, ...]:
-        """For each input, in the order of INPUT_TOPICS, the first offset without a committed decision."""
+        """`next_offsets` as of the last commit."""
         return tuple(self._committed_offsets)
 
     @property
     def committed_head(self) -> Head:
-        """The checkpoint of the last commit. The next commit names it in the group's offsets (protocol, *The seal*)."""
+        """The last committed checkpoint. The next commit stores it in the metadata of the group's offsets."""
         return Head(self._committed_seq, self._chain.head.decisions)
 
     def decide(self, limit: int, now_ms: int, sink: Sink, room_bytes: int = 1 << 40) -> int:
-        """Decide the next records: at most `limit`, and no more once it has written `room_bytes`. Returns their number.
+        """Decide up to `limit` records, stopping once `available_bytes` are written. Return how many were decided.
 
-        `now_ms` is the wall clock for decided_at_ms. If the source of a schema does not answer, the record and all
-        later ones wait, and `blocked_by` has the reason.
+        `now_ms` is the wall clock, for `decided_at_ms`. If a record's schema cannot be fetched, it and all later
+        records stay queued, and `blocked_by` is set.
         """
         self.blocked_by = None
         records = self.merge.take(limit)
@@ -229,9 +226,10 @@ class PartitionTask:
         return count
 
     def _decide_one(self, record: InputRecord, tail: bytes, sink: Sink) -> bool:
-        """Returns False if the record must wait for its schema."""
+        """Decide a record. Return False if its schema is unavailable."""
         key, value = record.key, record.value
         if self._fused is not None and key is not None and value is not None:
+            # The detector of repeated undos needs a Decision object, which only the fold creates.
             needs_fold = record.input == _COMPENSATIONS and self._undos.may_need(key, value)
             body = None if needs_fold else self._fused.decide(record, key, value)
             if body is not None:
@@ -290,9 +288,9 @@ class PartitionTask:
             sink.decision(self.number, self._held_key, value)
 
     def pass_over(self, number: int, to_offset: int, now_ms: int, sink: Sink) -> None:
-        """Decide REPAIRED: skip the deleted records of an input from its next offset to before `to_offset`.
+        """Write a REPAIRED decision that skips an input's deleted records up to `to_offset` (exclusive).
 
-        Only a repair calls this. Its transaction decides nothing else.
+        Only `epochfence repair` calls this, in a transaction that decides nothing else.
         """
         at = Input(self._facts.input_topics[number], self.number, self._next_offsets[number], 0, "")
         decision = self._partition.repaired(at)
@@ -300,18 +298,18 @@ class PartitionTask:
         self._add_decision(b"", self._encoder.body(decision), self._encoder.tail(now_ms, None), sink)
 
     def configure(self, parameters: Parameters) -> None:
-        """The next checkpoint states these parameters, and the transactions after it use them."""
+        """Set the parameters for the next checkpoint. They take effect in the transactions after it."""
         self._parameters = parameters
 
     def seal(self, now_ms: int, sink: Sink, *, with_table: bool = True) -> int:
-        """End the transaction: forget old calls, and write the checkpoint with the last decision.
+        """Prepare to commit: expire old calls, and write the last decision with the checkpoint.
 
-        Stream time does not pass `now_ms`, the wall clock. `with_table` also writes what `epoch-table` lacks, even
-        without new decisions. Returns the number of call records that were written.
+        Stream time is capped at `now_ms`, the wall clock. `with_table` also flushes the buffered changes to
+        `epoch-table`, even without new decisions. Returns the number of call records written.
         """
         if self._held is not None:
             self._end(now_ms, sink)
-        # A store on disk gets closed calls with their commit. It must never be ahead of the topic that it copies.
+        # A disk store is updated on every commit and must never be ahead of the topic, so the write cannot be deferred.
         self._writes_table = with_table or not isinstance(self._stored, MemoryTable)
         checkpoint = self._sealed or self._last
         has_part = self._sealed is not None or self.is_table_behind
@@ -369,7 +367,7 @@ class PartitionTask:
         )
 
     def committed(self) -> CommitResult:
-        """Call this after the commit of the transaction that `seal` has ended. Returns its result."""
+        """Apply the sealed transaction once the log has committed it."""
         if self._writes_table:
             self._lag.clear()
             self._table_seq, self._bytes = self.seq, 0
@@ -396,8 +394,7 @@ class PartitionTask:
         return committed
 
     def undo(self) -> None:
-        """Call this after an abort. It restores the state after the last commit; the inputs must be read again from
-        there."""
+        """Restore the state of the last commit. The caller must fetch the inputs again from there."""
         has_decided = self.seq != self._committed_seq
         self._partition.undo()
         self._stored.undo()
@@ -420,7 +417,8 @@ class PartitionTask:
         self._rejected = {}
         self._repeated_undos = 0
         if self._fused is not None:
-            self._fused.move_counts_to({})  # an error may have interrupted `decide`
+            # Discard any counts left by an exception in `decide`.
+            self._fused.move_counts_to({})
 
 
 Committed = CommitResult  # its name in the releases up to 0.3.0

@@ -1,14 +1,15 @@
-"""Holds a Timeout back until the answers that the broker had before it are fetched (protocol, *Merge order*).
+"""Holds back a Timeout until the replies (results and compensations) that the broker received first are fetched.
 
-A sender's open transaction hides all later records of its partition, also those of other senders. Only the high
-watermark shows them. So a Timeout waits for the high watermark *as it was when the Timeout was first seen*. Later
-transactions begin above it, and a sender that always has one open cannot starve the Timeout.
+An open Kafka transaction hides all later records in its partition from a read_committed consumer, even those of other
+producers. A result that arrived in time could thus lose to its Timeout. Only the high watermark reveals such records,
+so a Timeout waits until the consumer reaches its *barrier*: the high watermark when the Timeout was first seen. The
+barrier is fixed, so a producer that always has a transaction open cannot starve the Timeout.
 
-A frozen leader hides records too (kafka/leader_ends.py). If an end is out of date when a Timeout is first seen, the
-Timeout waits for the first one that is valid for that moment.
+A frozen leader also hides records (kafka/leader_ends.py). If the known high watermark is stale when a Timeout is first
+seen, the next one that is valid for that moment becomes the barrier.
 
-The other inputs go on. Later records of `timeouts` wait too, because each input is decided in the order of its offsets.
-Nothing is stored: a waiting Timeout is an undecided input, and the partition's next owner waits for it again.
+Later records in `timeouts` wait too, to preserve offset order, while the other inputs continue. Nothing is persisted:
+the partition's next owner simply waits again. See docs/protocol.md, "Merge order".
 """
 
 import math
@@ -28,13 +29,13 @@ TIMEOUTS: Final[int] = INPUT_TOPICS.index("timeouts")
 RESULTS: Final[int] = INPUT_TOPICS.index("results")
 ANSWERS: Final[tuple[int, ...]] = (RESULTS, INPUT_TOPICS.index("compensations"))
 _UNKNOWN_END: Final[int] = 1 << 60
-"""A barrier whose high watermark is not known yet. It is above every offset."""
+"""A placeholder above every offset, so that an unresolved barrier is never reached."""
 _TIMEOUTS_TO: Final = attrgetter("timeouts_to")
 _SEEN_S: Final = attrgetter("seen_s")
 
 
 class InputEnd(NamedTuple):
-    """The end of an input that the merge does not wait for. The records between the two offsets are hidden."""
+    """Where fetching an input has stopped. The offsets in [fetched_to, high_watermark) are hidden."""
 
     fetched_to: int
     high_watermark: int
@@ -51,7 +52,11 @@ class _Barrier(NamedTuple):
 
 
 def awaited_inputs(event: Event | None) -> tuple[int, ...]:
-    """The inputs that can answer the epoch that this event asks to end. A question ends none."""
+    """Return the inputs that could hold a reply for the epoch being timed out.
+
+    Epoch 1 runs the tool, so only a result can reply. A Timeout with NO_INCARNATION is a state query and awaits
+    nothing.
+    """
     if not isinstance(event, Timeout) or event.incarnation == NO_INCARNATION:
         return ()
     return (RESULTS,) if event.epoch == 1 else ANSWERS
@@ -63,7 +68,7 @@ def may_hide_earlier_answer(*, timeout_at_ms: int, barrier: int, fetched_to: int
 
 
 class TimeoutGate:
-    """The gate of one partition. `decode` reads its `timeouts`. Times in seconds are monotonic."""
+    """The gate of one partition. `decode` decodes `timeouts` records. Times in seconds are monotonic."""
 
     def __init__(self, merge: Merge, decode: EventDecoder) -> None:
         self._merge = merge
@@ -73,12 +78,12 @@ class TimeoutGate:
         self._awaited: tuple[int, ...] = ()
         self._expired_offset = -1
         self.waiting_since_s: float | None = None
-        """When the first Timeout that is held was seen."""
+        """When the oldest held Timeout was first seen."""
 
     def update(self, ends: Mapping[int, InputEnd], now_s: float, max_wait_s: float) -> int:
-        """Tell the merge which Timeouts to hold. Returns how many have just stopped waiting because of `max_wait_s`.
+        """Set which Timeouts the merge holds. Return how many were just released for exceeding `max_wait_s`.
 
-        `ends` has each of ANSWERS that the merge does not wait for.
+        `ends` covers the reply inputs that the merge considers fully fetched.
         """
         self._merge.hold_from(TIMEOUTS, None)
         self.waiting_since_s = None
@@ -113,7 +118,7 @@ class TimeoutGate:
             barriers.append(barrier)
 
     def _settle_barriers(self, number: int, end: InputEnd) -> None:
-        """Give this high watermark to the barriers that have none and for which it is valid."""
+        """Assign this high watermark to the unresolved barriers for which it is recent enough."""
         barriers = self._barriers[number]
         index = bisect_right(barriers, end.valid_until_s, key=_SEEN_S) - 1
         while index >= 0 and barriers[index].high_watermark == _UNKNOWN_END:
@@ -121,6 +126,7 @@ class TimeoutGate:
             index -= 1
 
     def _waits_since_s(self, timeout: InputRecord, hiding: dict[int, InputEnd]) -> float | None:
+        """Return when the Timeout was first seen, or None if it need not wait."""
         for number, end in hiding.items():
             barriers = self._barriers[number]
             barrier = barriers[bisect_right(barriers, timeout.offset, key=_TIMEOUTS_TO)]
@@ -139,6 +145,7 @@ class TimeoutGate:
             self._decoded_offset = timeout.offset
             try:
                 self._awaited = awaited_inputs(self._decode(timeout.key, timeout.value))
-            except ClusterError:  # the source of its schema does not answer
+            except ClusterError:
+                # The schema is unavailable, so assume the worst case.
                 self._awaited = ANSWERS
         return self._awaited

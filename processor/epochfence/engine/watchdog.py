@@ -1,12 +1,11 @@
-"""The watchdog: asks to end epochs that stay open for too long, so that every call ends even if its planner is dead.
+"""Finds overdue epochs, so that every call finishes even if the client that opened it has died.
 
-It decides nothing. Like any client it sends a Timeout, with the cause WATCHDOG, and repeats it until there is a
-decision.
+An epoch is one attempt to run a tool or its undo. The watchdog decides nothing: its owner sends an ordinary Timeout
+event with the cause WATCHDOG, and repeats it until it is decided (docs/protocol.md, "Watchdog").
 
-An epoch is due (protocol, *Watchdog*) if it is open for longer than timeout_ms + grace and its call is INFLIGHT,
-COMPENSATING, or has a clean-up in flight. Its age is the larger of two: the time on the monotonic clock since this
-process first saw the epoch, and the stream time since the epoch began. But no epoch is due before this process has
-waited for the grace itself, because its answer may be in a backlog.
+An open epoch is due when its age exceeds `timeout_ms` plus the grace period. The age is the larger of the monotonic
+time since this process first saw the epoch, and the stream time (from record timestamps) since it started. Either way,
+this process first waits one grace period itself, because the result may be in a backlog.
 """
 
 import heapq
@@ -27,13 +26,11 @@ _EVERY: Final = 1 << 62
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class _Watched:
-    """An epoch that is open."""
-
     record: CallRecord
     seen_s: float
     """When this process first saw the epoch, on the monotonic clock."""
     begun_then: bool
-    """Whether the epoch began at that moment. Then stream time says nothing more about its age."""
+    """Whether the epoch started at `seen_s`, in which case stream time is ignored."""
     is_scheduled: bool
     """Whether it was put into the heaps."""
 
@@ -51,17 +48,15 @@ class Watchdog:
         self._grace_ms = grace_ms
         self._open: dict[str, _Watched] = {}
         self._in_grace: deque[tuple[float, list[str]]] = deque()
-        """(when seen, call_ids) of new epochs, oldest first. None is due in its first grace, and most end in it. So
-        most never get into the two heaps."""
+        """(seen_s, call_ids) of new epochs, oldest first. Most finish within the grace period and skip the heaps."""
         self._by_clock: list[tuple[float, str]] = []
-        """(when due on the monotonic clock, call_id). It may contain epochs that have ended."""
+        """(monotonic deadline, call_id). Entries of finished epochs are dropped lazily, in both heaps."""
         self._by_stream_time: list[tuple[int, str]] = []
-        """(when due in stream time, call_id). It may contain epochs that have ended."""
+        """(stream time deadline, call_id)."""
         self.observe(records, now_s)
 
     def observe(self, records: Iterable[CallRecord], now_s: float, *, begin_now: bool = False) -> None:
-        """Take over the committed state of these records. `begin_now` says that new epochs have just begun, and do not
-        come from a backlog."""
+        """Track these committed records. `just_started` means that their new epochs are not from a backlog."""
         begun: list[str] = []
         for record in records:
             if not is_open(record):
@@ -78,7 +73,7 @@ class Watchdog:
             self._in_grace.append((now_s, begun))
 
     def _schedule(self, now_s: float) -> None:
-        """Put the epochs into the heaps that are still open after their first grace."""
+        """Move the epochs that outlived their first grace period into the heaps."""
         while self._in_grace and self._in_grace[0][0] + self._grace_ms / 1000 <= now_s:
             for call_id in self._in_grace.popleft()[1]:
                 watched = self._open.get(call_id)
@@ -91,7 +86,6 @@ class Watchdog:
                     heapq.heappush(self._by_stream_time, (self._allowed_until_ms(watched.record), call_id))
 
     def forget(self, call_ids: Iterable[str]) -> None:
-        """Drop calls that the table has forgotten."""
         for call_id in call_ids:
             self._open.pop(call_id, None)
 
@@ -104,10 +98,7 @@ class Watchdog:
         return min(times_s, default=None)
 
     def due(self, now_s: float, stream_time_ms: int, most: int = _EVERY) -> list[CallRecord]:
-        """The records whose live epoch should end now. Each is due again after another grace.
-
-        It returns at most `most`. The others are due at the next call.
-        """
+        """Return up to `limit` overdue calls, and reschedule each for one grace period later."""
         self._schedule(now_s)
         while self._by_stream_time and self._by_stream_time[0][0] <= stream_time_ms:
             call_id = heapq.heappop(self._by_stream_time)[1]
@@ -122,13 +113,14 @@ class Watchdog:
                 continue
             due[call_id] = watched.record
         for call_id, record in due.items():
-            # A clean-up without epochs left is escalated and stays in flight. Ask for its end only once.
+            # A committed call's clean-up stays in flight when it runs out of epochs and escalates. Time it out only
+            # once.
             if record.status is not Status.COMMITTED or record.live_epoch < record.max_epochs:
                 heapq.heappush(self._by_clock, (now_s + self._grace_ms / 1000, call_id))
         return list(due.values())
 
     def _is_due(self, watched: _Watched, now_s: float, stream_time_ms: int) -> bool:
-        """Whether the open epoch is due. The entry may belong to an earlier epoch of the call."""
+        """Recheck the deadline, because the heap entry may belong to an earlier epoch of the call."""
         own_ms = (now_s - watched.seen_s) * 1000
         allowed_ms = watched.record.timeout_ms + self._grace_ms
         by_stream_time = not watched.begun_then and stream_time_ms >= self._allowed_until_ms(watched.record)
@@ -139,7 +131,7 @@ class Watchdog:
 
 
 def timeout_of(record: CallRecord, source: str, now_ms: int) -> Timeout:
-    """The watchdog's Timeout for a record. Each repetition has the same event_id."""
+    """Build the Timeout for a call's live epoch. Repeats have the same event_id."""
     return Timeout(
         event_id=f"{record.call_id}@{record.incarnation}:watchdog:{record.live_epoch}",
         call_id=record.call_id,
@@ -152,7 +144,7 @@ def timeout_of(record: CallRecord, source: str, now_ms: int) -> Timeout:
 
 
 def is_open(record: CallRecord) -> bool:
-    """Whether an answer is expected in the live epoch. An ESCALATED call waits for an operator instead."""
+    """Whether the live epoch awaits a result or compensation. An ESCALATED call awaits an operator instead."""
     return record.status is Status.INFLIGHT or record.status is Status.COMPENSATING or record.cleanup_in_flight
 
 

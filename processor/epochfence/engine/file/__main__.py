@@ -1,8 +1,7 @@
-"""The program that a client starts (epochfence.log.file.starting).
+"""The entry point of the background processor that a client spawns (log/file/starting.py).
 
-    python -m epochfence.engine.file PATH LOCK OPTIONS
-
-LOCK is the inherited descriptor of the log's lock.
+Usage: `python -m epochfence.engine.file PATH LOCK OPTIONS`, where LOCK is the inherited file descriptor of the log's
+processor lock.
 """
 
 import os
@@ -12,11 +11,12 @@ from epochfence.system.gc_tuning import spare_the_collector
 
 
 def main() -> None:
-    """Start a process without a parent, which decides, and end."""
+    """Detach from the client by forking, and run the processor."""
     if os.fork():
-        # End at once, so that a program that waits for its children does not meet an unknown one.
+        # Exit immediately, so that a client that waits for all its children does not wait for the processor.
         os._exit(0)
-    spare_the_collector()  # already for the imports
+    # Called first, so that it also speeds up the imports.
+    spare_the_collector()
     from epochfence.engine.file.background import decide_in_background
 
     path, lock, options = sys.argv[1:]

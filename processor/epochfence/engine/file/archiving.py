@@ -1,7 +1,11 @@
-"""The processor's part of an archive: which calls it may forget, and which records it may delete.
+"""The processor's side of `epochfence archive` for a file log: which calls may expire, and which records may go.
 
-A record is deleted only if no call or ledger in the table needs it. The others are *kept*: they stay as loose rows
-before the beginning of their partition, where a client finds them by their offset.
+Archiving expires old closed calls from the table, then truncates each partition. Records that a call or a ledger (a
+named list in the log) in the table still needs are *retained* as individual rows before the partition's start offset,
+where clients can read them by offset. A later sweep deletes them once they are unneeded.
+
+The parameters of `truncate_partition` and `sweep_retained` after `decoder` are the JSON keys of their commands;
+`number` is the partition.
 """
 
 from collections.abc import Callable
@@ -23,7 +27,7 @@ _LEDGER = PREFIX.encode()
 
 
 def needs_of_open_work(log: LogFile, decoder: OutputDecoder, wanted_ms: int) -> list[open_work.Need]:
-    """The open calls that need records from before `wanted_ms`, the oldest need first."""
+    """Return the dependencies of open calls on records older than `cutoff_ms`, oldest first."""
     count = log.facts.partition_count
     open_calls = []
     retention_ms = 0
@@ -43,31 +47,35 @@ def needs_of_open_work(log: LogFile, decoder: OutputDecoder, wanted_ms: int) -> 
 
 
 def safe_to_forget_before_ms(log: LogFile, decoder: OutputDecoder, wanted_ms: int) -> int:
-    """The latest stream time up to `wanted_ms` before which every closed call may be forgotten.
+    """Return the latest stream time, at most `cutoff_ms`, before which every closed call may expire.
 
-    The fold forgets by time alone. So a call that needs an operator holds back all later ones. So does a call or a
-    ledger that is younger than its closing time says, because stream time stands still after a step of the clock. So
-    does open work that needs closed calls or ledgers.
+    Expiry goes by closing time alone, so any of these also blocks the expiry of all later calls:
+    - a closed call whose side effect may still exist, and which needs an operator
+    - a call or ledger that is newer than its closing time suggests, because stream time stalls after a clock jump
+    - a closed call or ledger that an open call depends on
     """
     times, doubtful = [wanted_ms], "closed_at_ms < ?1 AND (is_late OR time_ms >= ?1)"
     times += [need.since_ms for need in needs_of_open_work(log, decoder, wanted_ms)]
     for number in range(log.facts.partition_count):
         for key, value, closed_at_ms in log.in_table(number, doubtful, wanted_ms):
-            record = decoder.record(value)  # a question about a call also writes its row
+            # A recent `time_ms` is not conclusive, because a state query also rewrites the call's row.
+            record = decoder.record(value)
             if is_late(record) or is_ledger_row(key) or record.live_since_ms >= wanted_ms:
                 times.append(closed_at_ms or 0)
     return min(times)
 
 
 def next_step_ms(log: LogFile, before_ms: int) -> int:
-    """A time up to `before_ms` before which few enough calls have closed for one transaction."""
+    """Return a cutoff, at most `before_ms`, that expires few enough calls for one transaction."""
     times = (log.closed_at_ms(number, _FORGET_AT_ONCE) for number in range(log.facts.partition_count))
     return min([before_ms, *(time_ms + 1 for time_ms in times if time_ms is not None)])
 
 
 def drop(log: LogFile, decoder: OutputDecoder, number: int, to: int, chain: str, folder: str) -> OrderResult:
-    """Let a partition begin at the offset `to` of `decisions`. The archive in `folder` has all records before it, and
-    has the value `chain` there. Raises LogError if the log has another one."""
+    """Delete a partition's records before offset `to` of `decisions`. They must be archived in `folder`.
+
+    `chain` is the archive's hash chain value at that offset, in hex. Raises LogError if the log's differs.
+    """
     with log.transaction():
         if to > log.begin("decisions", number):
             last = next(log.rows("decisions", number, to - 1, to), None)
@@ -82,7 +90,7 @@ def drop(log: LogFile, decoder: OutputDecoder, number: int, to: int, chain: str,
 
 
 def sweep(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: int) -> OrderResult:
-    """Delete kept records from the offset `start` on that are not needed any more. The result is the next offset."""
+    """Delete one batch of unneeded retained records from offset `start`. The result is the offset to resume at."""
     with log.transaction():
         needed, count, gone = _needed(log, decoder, number), 0, []
         for row in log.rows(topic, number, start, log.begin(topic, number)):
@@ -96,7 +104,7 @@ def sweep(log: LogFile, decoder: OutputDecoder, number: int, topic: str, start: 
 
 
 def _needed(log: LogFile, decoder: OutputDecoder, number: int) -> Callable[[str, Row], bool]:
-    """A call in the table needs all of its records. A ledger needs the decisions with its entries."""
+    """Return a predicate for rows to retain: all records of calls in the table, and the entries of ledgers in it."""
 
     def needed(topic: str, row: Row) -> bool:
         key = row[2] or b""

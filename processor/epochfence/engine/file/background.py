@@ -1,5 +1,8 @@
-"""The processor that a client has started. It has no terminal: it sends one line to the client, and writes errors to a
-file."""
+"""Runs a file log's processor in the background, for the client that spawned it.
+
+Standard error starts as a pipe to that client, which waits for one line: READY, or REFUSED with an exit code and a
+message. Warnings and errors go to `<log>-processor.log`.
+"""
 
 import os
 import sys
@@ -17,13 +20,12 @@ from epochfence.logger import WARNING, Log, configure_logs_later
 log = Log()
 
 LINGER_S = 5.0
-"""How long it stays without a client, so that a script that runs again finds it."""
+"""How long the processor outlives its last client, so that a rerun script can reuse it."""
 _MOST_BYTES = 1 << 20
 
 
 class _ErrorFile:
-    """Writes errors to a file beside the log. The file only exists after an error, and begins again when it is
-    large."""
+    """A log stream whose file is created on the first write and truncated when it grows too large."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -33,7 +35,8 @@ class _ErrorFile:
             is_full = self._path.exists() and self._path.stat().st_size > _MOST_BYTES
             with self._path.open("w" if is_full else "a", encoding="utf-8") as file:
                 return file.write(text)
-        except OSError:  # the disk is full, which was the error to write
+        except OSError:
+            # The error being logged may itself be a full disk.
             return len(text)
 
     def flush(self) -> None:
@@ -41,7 +44,7 @@ class _ErrorFile:
 
 
 def decide_in_background(path: str, lock: int, options: str) -> None:
-    """Decide until no client needs it. Until it is ready or refuses, standard error is a pipe to the client."""
+    """Run the processor until it is idle or receives a stop signal."""
     place = Path(path)
     configure_logs_later(WARNING, _ErrorFile(place.with_name(f"{place.name}-processor.log")))
     stopping = StopFlag()
@@ -51,7 +54,8 @@ def decide_in_background(path: str, lock: int, options: str) -> None:
         nonlocal told
         if not told:
             told = True
-            with suppress(BrokenPipeError):  # the client has ended, and the next one needs a processor too
+            # Keep running if the client has exited, as the next client needs a processor too.
+            with suppress(BrokenPipeError):
                 print(line, file=sys.stderr, flush=True)
             nowhere = os.open(os.devnull, os.O_WRONLY)
             os.dup2(nowhere, 2)

@@ -1,4 +1,8 @@
-"""Decides the events of a log in a file: many events in one transaction, with one write to the disk."""
+"""Decides batches of events for a file log, each in one SQLite transaction.
+
+`Decider` owns the file and its partitions; server.py passes it events and archive commands. `SteadyClock` keeps a jump
+of the wall clock from expiring or timing out calls too early.
+"""
 
 import json
 import time
@@ -31,23 +35,22 @@ _IDENTITY, _CLOCK = "identity", "clock"
 
 
 class BatchResult(NamedTuple):
-    """The result of a transaction."""
+    """One acknowledgement per event, in order, and the decisions."""
 
     taken: list[Taken]
-    """The results in the order of the events."""
     decided: list[DecisionRecord]
 
 
 class Decider:
-    """All partitions of the log at `path`, for one thread with the lock. A missing log is created.
+    """Opens or creates the log at `path` and recovers its partitions. The caller must hold the processor lock.
 
-    Raises LogError if the file contradicts itself, and UsageError and ClusterError like LogFile.
+    Not thread-safe. Raises LogError if the file is inconsistent, and the UsageError and ClusterError of LogFile.
     """
 
     def __init__(self, path: Path, prefix: str, parameters: Parameters, grace_ms: int | None) -> None:
         self._path, self._parameters = path, parameters
         self._outputs = OutputDecoder(FileSchemaLookup(path))
-        # Older rules are set for the sake of older programs, and those read only format 1.
+        # An old rules_version is configured to support old clients, which can read only format 1.
         format = FORMAT if parameters.rules_version >= FIRST_RULES else 1
         self._log = LogFile(path, writable=True, prefix=prefix, format=format)
         self.facts, self.prefix = self._log.facts, self._log.prefix
@@ -57,7 +60,8 @@ class Decider:
             self._log.sync()  # the last processor may have been killed in the middle of a commit
             with self._log.transaction():
                 if format == FORMAT:
-                    self._log.upgrade()  # a fence of 0.2.0 would close and confirm calls whose rules it does not know
+                    # Lock out 0.2.0 clients, which would close and confirm calls whose rules they do not know.
+                    self._log.upgrade()
                 self._note_identity()
                 lookup = FileSchemaLookup(path)
                 numbers = range(self.facts.partition_count)
@@ -76,8 +80,7 @@ class Decider:
             each.catch_up(now_ms)
 
     def _note_identity(self) -> None:
-        """Warn if the file is a copy. A copy that is used beside its original gives the same keys to other calls, and
-        only an operator knows whether the original is still in use."""
+        """Store the file's identity, and warn if it changed. Only an operator knows if the original is still in use."""
         here = identity_of(self._path)
         before = self._log.note(_IDENTITY, here)
         if before not in (None, here):
@@ -89,7 +92,7 @@ class Decider:
 
     @property
     def is_in_place(self) -> bool:
-        """Whether the file still exists under its name. Writes to a deleted file are lost."""
+        """Whether the path still refers to the open file. Writes to a deleted file would be lost."""
         try:
             stands = self._path.stat()
         except OSError:
@@ -97,7 +100,7 @@ class Decider:
         return (stands.st_dev, stands.st_ino) == self._file
 
     def report_commits_to(self, listener: Callable[[int, CommitResult], None]) -> dict[int, PartitionTask]:
-        """Give each commit of a partition to `listener`, with its number. Returns the tasks by number."""
+        """Call `listener(partition_id, result)` after each commit. Return the tasks by partition."""
         return {each.number: each.report_commits_to(listener) for each in self._partitions}
 
     def require_side_files(self) -> None:
@@ -145,7 +148,7 @@ class Decider:
     # ---- archiving --------------------------------------------------------------------------------------------------
 
     def carry_out(self, word: bytes, value: bytes) -> tuple[OrderResult, list[DecisionRecord]]:
-        """Carry out an order (log/file/archived.py). Also returns the decisions that it has caused."""
+        """Run a command from log/file/archived.py with the JSON arguments in `value`. Also return its decisions."""
         if not self.is_in_place:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
         values = json.loads(value)
@@ -164,15 +167,14 @@ class Decider:
         raise UsageError(f"the processor of {self._path} is older than this command: end the programs that use it")
 
     def _forget(self, older_than_ms: int, trust_clock: bool = False) -> tuple[OrderResult, list[DecisionRecord]]:
-        """Forget old calls. The result is the time before which records may be archived.
+        """Expire a batch of old calls. The result is the time before which records may be archived.
 
-        A replay must forget the same calls, so each partition decides two questions that change nothing:
+        A replay must expire the same calls, so the expiry is recorded in the log as two no-op queries per partition:
+        1. The first query's checkpoint shortens the retention.
+        2. The second query expires calls under that retention, and its checkpoint restores the configured one.
 
-        1. The checkpoint of the first one states a short retention.
-        2. The second one forgets by that retention. Its checkpoint states the usual retention again.
-
-        One commit has both in all partitions. So no other event meets the short retention, and no partition remembers
-        a call whose undo another one has forgotten.
+        All of this is one commit. So no other event sees the short retention, and no partition retains a call whose
+        undo has expired in another.
         """
         now_ms, usual = wall_clock_ms(), self._parameters
         if trust_clock:
@@ -206,11 +208,11 @@ class Decider:
 
     @property
     def next_due_s(self) -> float | None:
-        """When the watchdog may have the next timeout, on the monotonic clock."""
+        """The monotonic time at which the next watchdog timeout may be due."""
         return min((due_s for each in self._partitions if (due_s := each.next_due_s) is not None), default=None)
 
     def overdue(self) -> list[EventToAppend]:
-        """The watchdog's timeouts that are due, as events."""
+        """Return the watchdog's Timeout events for overdue calls."""
         now_ms = wall_clock_ms()
         steady_ms = self._clock.now_ms(now_ms, since_boot_ms())
         events = [event for each in self._partitions for event in each.overdue(now_ms, steady_ms)]
@@ -222,31 +224,25 @@ class Decider:
         ]
 
     def close(self) -> None:
-        """Close the file."""
         with errors_named(self._path):
             self._log.close()
 
 
-# ---- the clock by which the log forgets closed calls and finds overdue ones ---------------------------------------
-#
-# On Kafka a call is forgotten too early only if the clocks of a broker and of the processor are both wrong. Here they
-# are one clock. So a step of it counts only after it has lasted for ten minutes. A later processor of the log continues
-# with the state of the earlier one, because most processors live only for seconds.
+# ---- the steady clock -----------------------------------------------------------------------------------------------
 
 _LASTS_MS = 600_000
 _SMALL_MS = 60_000
-"""A smaller step counts at once, because clocks are adjusted all the time."""
+"""Smaller jumps are accepted immediately, because clocks are adjusted all the time."""
 _SINCE_BOOT = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""On Linux CLOCK_MONOTONIC stands still while the machine sleeps."""
+"""On Linux, CLOCK_MONOTONIC stops while the machine is suspended."""
 
 
 def since_boot_ms() -> int:
-    """Milliseconds since the machine was started. Nobody can set this clock."""
     return time.clock_gettime_ns(_SINCE_BOOT) // 1_000_000
 
 
 def steady_ms_of(log: LogFile, then_ms: int) -> int:
-    """The time that the processor of a log believes, for a recent time of the wall clock."""
+    """Convert a recent wall clock time to the log's SteadyClock."""
     now_ms = wall_clock_ms()
     return then_ms - max(0, now_ms - SteadyClock(log.noted(_CLOCK)).now_ms(now_ms, since_boot_ms()))
 
@@ -254,30 +250,32 @@ def steady_ms_of(log: LogFile, then_ms: int) -> int:
 class _ClockStep(NamedTuple):
     offset_ms: int
     seen_ms: int
-    """When it was first seen, since the boot."""
+    """When the jump was first seen, in milliseconds since boot."""
 
 
 class SteadyClock:
-    """A clock that is never ahead of the wall clock, and behind it after a step forward. A step back counts at once.
+    """A wall clock that accepts a forward jump only after it has lasted ten minutes, and a backward jump at once.
 
-    It adds an offset to the time since the boot. The wall clock has another offset after it was set, and after each
-    boot. `text` is from `to_text` of an earlier clock of the log, or None.
+    On Kafka, a call expires too early only if the broker's and the processor's clocks are both wrong. A file log has
+    only one clock, so it needs this protection.
+
+    The time is the uptime plus an offset. Setting the wall clock or rebooting changes the offset. Most processors live
+    for seconds, so each continues from `saved_state`, its predecessor's `to_json()`.
     """
 
     def __init__(self, text: str | None) -> None:
         self._offset_ms: int | None = None
         self.step: _ClockStep | None = None
-        """A step forward that does not count yet."""
+        """A forward jump that is not accepted yet."""
         if text is not None:
             self._offset_ms, step = json.loads(text)
             self.step = None if step is None else _ClockStep(*step)
 
     def to_text(self) -> str:
-        """The clock's offset and its step as JSON, from which the next processor continues."""
         return json.dumps([self._offset_ms, self.step])
 
     def now_ms(self, wall_ms: int, since_boot_ms: int) -> int:
-        """The time of this clock when the wall clock and the time since the boot have these values."""
+        """Update the clock with these readings and return its time."""
         offset_ms = wall_ms - since_boot_ms
         if self._offset_ms is None or offset_ms - self._offset_ms <= _SMALL_MS:
             self._offset_ms, self.step = offset_ms, None

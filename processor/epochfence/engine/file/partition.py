@@ -1,4 +1,8 @@
-"""One partition of a log in a file: its task, its watchdog, and the writes of the open transaction."""
+"""One partition of a file log: its task, its watchdog, and the buffered writes of the open transaction.
+
+For each batch, the Decider calls `append_event` per event, then `flush`, then `on_commit` or `abort`. An event and its
+decision are committed together. `steady_ms` is the time of a SteadyClock, which resists wall clock jumps.
+"""
 
 import time
 from collections.abc import Callable, Sequence
@@ -20,14 +24,12 @@ from epochfence.wire.codec import OutputDecoder, SchemaLookup, event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _WATCHDOG_MOST = 100
-"""The most epochs that the watchdog ends at once."""
 
 
 class FilePartition:
-    """Partition `number`, restored from the file, for one thread. It is the Sink of its task.
+    """Recovers a partition from the file and acts as the Sink of its task. Not thread-safe.
 
-    Methods that write need an open transaction of `log`. One transaction has an event and its decision, so the file
-    never has an event without a decision. Raises LogError if the file contradicts itself.
+    Methods that write need an open transaction on `log`. Raises LogError if the file is inconsistent.
     """
 
     def __init__(
@@ -43,18 +45,19 @@ class FilePartition:
         decoders, outputs = event_decoders(lookup), OutputDecoder(lookup)
         self._input_ends = partial(input_ends, outputs)
         self._new_bytes = PACK_BYTES
-        """The size of the decisions since the last try to pack. An earlier processor may have left enough."""
+        """Starts above the threshold, because the previous processor may have left enough rows to pack."""
         table = FileTable(number, log, outputs, lambda: self._now_ms)
-        nothing = (0,) * len(INPUT_TOPICS)  # a file has no group, because it is lost or kept as a whole
+        # A file needs no consumer group to detect data loss: it is lost or kept as a whole.
+        nothing = (0,) * len(INPUT_TOPICS)
         history = FileHistory(number, log)
         recovered = Recovery(number, history, log.facts, parameters, decoders, outputs, nothing, stored=table).run()
-        # If the table was behind, the recovery has completed it, because it treats the table in the file as a store.
+        # `recovered.rewrite` can be ignored: the table is also the store, which recovery has already updated.
         self._task = PartitionTask(number, log.facts, parameters, decoders, recovered.state)
         self._decisions_end = log.end("decisions", number)
         self._watchdog = None if grace_ms is None else Watchdog(grace_ms, self._task.records, time.monotonic())
 
     def catch_up(self, now_ms: int) -> None:
-        """Decide events that have no decision. A processor never leaves any, so another program has written them."""
+        """Decide any stored events without a decision. Only another program can have written such events."""
         for input, topic in enumerate(INPUT_TOPICS):
             start = self._task.merge.position(input)
             for offset, timestamp_ms, key, value in self._log.rows(topic, self.number, start, 1 << 62):
@@ -62,9 +65,9 @@ class FilePartition:
         self._decide(now_ms)
 
     def take(self, input: int, key: bytes, value: bytes, now_ms: int) -> int:
-        """Add an event and decide it. Returns its offset. `input` is the index in INPUT_TOPICS.
+        """Append an event to `INPUT_TOPICS[input_index]`, decide it, and return its offset.
 
-        Events are decided in the order of their arrival, even within a millisecond.
+        Deciding immediately preserves the arrival order, even within a millisecond.
         """
         offset = self._task.merge.position(input)
         self._task.merge.offer(input, now_ms, offset, key, value)
@@ -83,17 +86,16 @@ class FilePartition:
 
     @property
     def stream_time_ms(self) -> int:
-        """The partition's stream time."""
         return self._task.stream_time_ms
 
     def configure(self, parameters: Parameters) -> None:
-        """State these parameters in the next checkpoint. The transactions after it use them."""
+        """Set the parameters for the next checkpoint. They take effect in the transactions after it."""
         self._task.configure(parameters)
 
     def write(self, steady_ms: int) -> Sequence[DecisionRecord]:
-        """End the transaction: write its events and decisions. Returns the decisions. Stream time does not pass
-        `steady_ms`, the time of a SteadyClock."""
-        for input, rows in enumerate(self._rows):  # first, because a row of the table may have a loan from one
+        """Write the buffered events and decisions, and return the decisions. `steady_ms` caps the stream time."""
+        # Events go first, because a table row may hold a back-reference to an event's bytes.
+        for input, rows in enumerate(self._rows):
             if rows:
                 self._log.append(INPUT_TOPICS[input], self.number, rows)
         if self._task.has_uncommitted:
@@ -103,14 +105,15 @@ class FilePartition:
         return self._decisions
 
     def _pack_if_due(self) -> None:
+        """Try to compress recent rows into a pack, once per quarter pack of new decisions."""
         self._new_bytes += sum(len(one.value) for one in self._decisions)
         if self._decisions and 4 * self._new_bytes >= PACK_BYTES:
             self._new_bytes = 0
             if self._log.pack(self.number, self._input_ends):
-                self._log.pack(self.number, self._input_ends)  # so that the rest of an interrupted migration shrinks
+                # A second pack gradually clears the backlog of an interrupted migration.
+                self._log.pack(self.number, self._input_ends)
 
     def committed(self) -> None:
-        """Call this when the transaction is on the disk."""
         self._decisions_end += len(self._decisions)
         self._clear()
         committed = self._task.committed()
@@ -123,12 +126,11 @@ class FilePartition:
             self._watchdog.forget(ended.forgotten)
 
     def report_commits_to(self, listener: Callable[[int, CommitResult], None]) -> PartitionTask:
-        """Give each commit to `listener`, with the partition's number. Returns the partition's task."""
+        """Call `listener(partition_id, result)` after each commit. Return the partition's task."""
         self._listener = listener
         return self._task
 
     def undo(self) -> None:
-        """Call this if the transaction was aborted."""
         self._clear()
         self._task.undo()
 
@@ -137,26 +139,21 @@ class FilePartition:
         for rows in self._rows:
             rows.clear()
 
-    # ---- Sink -----------------------------------------------------------------------------------------------------
-
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
-        """Collect a decision of the open transaction. `write` appends the collected decisions to the file."""
+        """Buffer a decision until `flush`."""
         offset = self._decisions_end + len(self._decisions)
         self._decisions.append(DecisionRecord(partition, offset, self._now_ms, key, value))
 
     def table(self, partition: int, key: bytes, value: bytes | None) -> None:
         """Ignore a row of `epoch-table`, because FileTable writes the same rows with more columns."""
 
-    # ---- the watchdog ---------------------------------------------------------------------------------------------
-
     @property
     def next_due_s(self) -> float | None:
-        """When the watchdog may have the next timeout, on the monotonic clock."""
+        """The monotonic time at which the next watchdog timeout may be due."""
         return None if self._watchdog is None else self._watchdog.next_due_s
 
     def overdue(self, now_ms: int, steady_ms: int) -> list[Timeout]:
-        """The watchdog's timeouts that are due now. `steady_ms` is the time of a SteadyClock. Stream time may be ahead
-        of it, because it never falls."""
+        """Return Timeouts for overdue calls. Uses `steady_ms`, as stream time never goes back and so may be ahead."""
         if self._watchdog is None:
             return []
         due = self._watchdog.due(time.monotonic(), steady_ms, _WATCHDOG_MOST)

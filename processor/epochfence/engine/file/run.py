@@ -1,4 +1,4 @@
-"""Runs the processor of a log in a file. A client starts it if there is none, or `epochfence run` does."""
+"""Runs the processor of a file log, either spawned by a client or in the foreground by `epochfence run`."""
 
 import os
 import time
@@ -31,9 +31,9 @@ def decide_on(
     stopping: Callable[[], bool],
     linger_s: float | None,
 ) -> None:
-    """Decide until it must stop, or until no client was there for `linger_s`. `ready` gets the partitions.
+    """Serve until stopped, or idle for `idle_timeout_s`, then release `lock`. `on_ready` receives the partitions.
 
-    Raises LogError if the log contradicts itself, UsageError or ClusterError if the file cannot be written.
+    Raises LogError if the log is inconsistent, and UsageError or ClusterError if the file cannot be written.
     """
     try:
         decider = Decider(path, options.prefix, options.parameters, options.watchdog_grace_ms)
@@ -57,7 +57,8 @@ def _with_metrics(
 ) -> AbstractContextManager[Callable[[], bool]]:
     if not options.metrics_address:
         return nullcontext(stopping)
-    from epochfence.engine.file.status import served  # its imports would double the time of a start
+    # Imported lazily, because it would double the startup time.
+    from epochfence.engine.file.status import served
 
     return served(decider, options.metrics_address, stopping, must_serve=must_serve)
 
@@ -65,9 +66,9 @@ def _with_metrics(
 def decide_until_stopped(
     path: Path, settings: "Settings", announce: Callable[[str], None], stopping: Callable[[], bool]
 ) -> None:
-    """Run `epochfence run` for a log in a file. It waits until no other process decides, and stops on request.
+    """Wait for any other processor of the log to exit, then serve until stopped.
 
-    `announce` gets the line that a script may wait for. Raises the errors of `decide_on`.
+    `announce` receives the `ready …` line that scripts wait for. Raises the errors of `run_file_processor`.
     """
     refuse_unfit(path)
     lock = wait_for_lock(path, stopping)
@@ -82,7 +83,7 @@ def decide_until_stopped(
 
 
 def wait_for_lock(path: Path, stopping: Callable[[], bool]) -> ProcessorLock | None:
-    """Wait for the lock of the log. Returns None if it must stop before."""
+    """Acquire the log's processor lock, or return None if stopped first."""
     told = False
     while not stopping():
         lock = ProcessorLock.take(path)

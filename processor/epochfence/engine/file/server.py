@@ -1,11 +1,7 @@
-"""Serves a log in a file to the clients of this machine: it takes their events and sends all decisions.
+"""A single-threaded Unix socket server in front of a file log.
 
-The loop:
-
-1. *Wait* until a client sends something, or the watchdog has a timeout.
-2. *Read* everything that the clients have sent.
-3. *Decide* it in one transaction. Events that arrive while that is written belong to the next transaction.
-4. *Answer*: each sender gets the offset of its event, and all clients get every decision.
+Each iteration reads all client requests, decides the queued events in one SQLite transaction (a group commit),
+acknowledges each event to its sender, and broadcasts the decisions to all clients.
 """
 
 import errno
@@ -31,20 +27,15 @@ log = Log()
 
 _READ_BYTES = 1 << 18
 _MOST_EVENTS = 2_000
-"""The most events in one transaction. Others wait for the next one."""
 _UNREAD_MOST_BYTES = 64 << 20
-"""If a client leaves more unread, its connection is closed. It connects again and reads the missed decisions from the
-file."""
+"""A client that falls further behind is disconnected. It reconnects and reads the missed decisions from the file."""
 _LOOK_EVERY_S = 1.0
-"""After this time it checks that the file exists and a client needs it, and asks the watchdog for overdue calls."""
 
 
 _FULL_PAUSE_S = 0.1
 
 
 class _ClientSocket:
-    """A client's connection."""
-
     def __init__(self, connection: socket.socket) -> None:
         self.connection = connection
         self.messages = Messages()
@@ -52,26 +43,27 @@ class _ClientSocket:
 
 
 class Server:
-    """Listens for the clients of `decider`'s log. The caller has the lock.
+    """Serves the log at `path`. The caller must hold the log's processor lock.
 
-    `linger_s` is how long it stays without a client; None means for ever. Raises UsageError if the folder cannot have a
-    socket.
+    It exits after `idle_timeout_s` without clients, or never if that is None. Raises UsageError if it cannot bind.
     """
 
     def __init__(self, decider: Decider, path: Path, linger_s: float | None) -> None:
         self._decider, self._path, self._linger_s = decider, path, linger_s
         self._clients: dict[socket.socket, _ClientSocket] = {}
         self._said: list[tuple[_ClientSocket | None, EventToAppend]] = []
+        """Events with their senders. The watchdog's timeouts have no sender."""
         self._orders: list[tuple[_ClientSocket, EventToAppend]] = []
         self._alone_since_s = time.monotonic()
         self._looked_at_s = 0.0
         self._asked_at_s = 0.0
         self._read_buffer = memoryview(bytearray(_READ_BYTES))
-        """`recv` would map and unmap this much memory for each read."""
+        """Reused, because `recv` would mmap this much memory for each read."""
         self._selector = selectors.DefaultSelector()
         self._listener = open_socket()
         socket_path(path).unlink(missing_ok=True)  # left by a killed processor
-        before = os.umask(0o177)  # from its first moment on only this user can open the socket
+        # A chmod after the bind would briefly let other users connect.
+        before = os.umask(0o177)
         try:
             reach(path, self._listener.bind)
             self._listener.listen(128)
@@ -94,7 +86,7 @@ class Server:
         self._welcome = messages.welcome(json.dumps(about).encode())
 
     def run(self, stopping: Callable[[], bool]) -> None:
-        """Serve until it must stop, or no client needs it. Raises LogError if the file is deleted."""
+        """Serve until stopped or idle, then close. Raises LogError if the log is deleted."""
         try:
             while not stopping() and not self._is_unneeded():
                 for key, _ in self._selector.select(0 if self._said else self._patience_s()):
@@ -114,6 +106,7 @@ class Server:
         return _LOOK_EVERY_S if due_s is None else min(_LOOK_EVERY_S, max(0.0, due_s - time.monotonic()))
 
     def _is_unneeded(self) -> bool:
+        """Return whether the idle timeout has passed. Raises if one of the log's files was deleted."""
         now_s = time.monotonic()
         if self._clients or self._said:
             self._alone_since_s = now_s
@@ -124,20 +117,19 @@ class Server:
                 raise LogError(f"{self._path}, or the socket beside it, was deleted while it was in use")
         return self._linger_s is not None and now_s - self._alone_since_s > self._linger_s
 
-    # ---- clients ----------------------------------------------------------------------------------------------------
-
     def _accept(self) -> None:
-        """Take all clients that wait. The system's queue for them is short."""
+        """Accept all pending connections, because the listen backlog is short."""
         while True:
             try:
                 connection, _ = self._listener.accept()
             except ConnectionAbortedError:
-                continue  # this client has gone again
+                continue
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE):
                     log.warning("no more clients can be taken: too many files are open", clients=len(self._clients))
-                    time.sleep(_FULL_PAUSE_S)  # the client still waits, so the next look finds it at once
-                return  # otherwise no other client waits
+                    # The listener stays readable, so the loop would spin without this delay.
+                    time.sleep(_FULL_PAUSE_S)
+                return
             connection.setblocking(False)
             client = self._clients[connection] = _ClientSocket(connection)
             self._selector.register(connection, selectors.EVENT_READ)
@@ -172,10 +164,11 @@ class Server:
         except BlockingIOError:
             pass
         except OSError:
-            client.unsent.clear()  # the next read shows that it has gone
+            # The next read detects the disconnect.
+            client.unsent.clear()
         if len(client.unsent) > _UNREAD_MOST_BYTES:
             self._hang_up(client)
-            # The client looks for its events in the file, and sends the missing ones again.
+            # Drop its queued events: after reconnecting, it resends those that are not in the file.
             self._said = [one for one in self._said if one[0] is not client]
         elif bool(client.unsent) != had_unsent:
             wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if client.unsent else 0)
@@ -185,8 +178,6 @@ class Server:
         if self._clients.pop(client.connection, None) is not None:
             self._selector.unregister(client.connection)
             client.connection.close()
-
-    # ---- events -----------------------------------------------------------------------------------------------------
 
     def _ask_for_overdue(self) -> None:
         due_s, now_s = self._decider.next_due_s, time.monotonic()
@@ -207,7 +198,8 @@ class Server:
         try:
             outcome = self._decider.decide([said for _, said in batch])
         except DiskError:
-            raise  # without an answer: each client looks for its events in the file
+            # The outcome is unknown, so send no response. Clients check the file for their events.
+            raise
         except EpochfenceError as error:
             log.warning("events are refused", events=len(batch), why=str(error))
             self._refuse(batch, error)
@@ -215,7 +207,8 @@ class Server:
                 raise  # another program has written to the file, so the next processor must read it again
             return
         except Exception as error:
-            if len(batch) > 1:  # one event has found a bug, and the others need their decisions
+            # Retry one by one, so that only the event that triggers the bug is rejected.
+            if len(batch) > 1:
                 for one in batch:
                     self._decide_all([one])
                 return
@@ -249,15 +242,14 @@ class Server:
                 self._send(client, messages.refused(Refused(said.number, error)))
 
     def _is_ours(self, path: Path) -> bool:
-        """Whether the file at `path` is the socket of this process. If all files of the log were deleted, it may be the
-        socket of another processor."""
+        """Whether `path` is still this server's socket. If the log was deleted, another processor may have bound it."""
         try:
             return path.stat().st_ino == self._socket
         except OSError:
             return False
 
     def close(self) -> None:
-        """Hang up on all clients. `run` does this at its end."""
+        """Remove the socket file and disconnect all clients."""
         if self._is_ours(socket_path(self._path)):
             socket_path(self._path).unlink(missing_ok=True)
         self._listener.close()

@@ -1,4 +1,4 @@
-"""Serves /metrics, /ready and /live of the processor of a log in a file, if its settings name an address."""
+"""Serves /metrics, /ready and /live for a file log's processor when `metrics_address` is set."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,10 +18,10 @@ log = Log()
 def served(
     decider: Decider, at: str, stopping: Callable[[], bool], *, must_serve: bool
 ) -> Iterator[Callable[[], bool]]:
-    """Serve while the block lasts. Yields a function for the processor's loop to call in place of `stopping`.
+    """Run the status server. Yields a wrapper of `should_stop` that also samples gauges and records a heartbeat.
 
-    If the address is in use, this raises UsageError with `must_serve`. Otherwise it only warns, because the processor
-    that an agent has started must decide all the same.
+    If the address cannot be bound, raises UsageError if `required`. Otherwise it only warns, because a processor
+    spawned by an agent must run regardless.
     """
     metrics = Metrics(Health("file", Settings.model_construct()))
     try:

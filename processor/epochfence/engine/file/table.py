@@ -1,7 +1,7 @@
-"""The epoch table of a log in a file. Closed calls stay in the file, open ones are in memory too.
+"""The epoch table (the current state of each call) of a file log.
 
-On Kafka a start reads the whole topic, or a copy on disk that can be searched (closed_calls_on_disk.py). A file can
-be searched itself. So a start reads only the open calls, and only these are in memory.
+Unlike a Kafka topic, the SQLite file can be queried by key. So startup loads only the open calls, and closed ones are
+read on demand. Ledgers (named lists in the log) are stored like closed calls, but are not counted.
 """
 
 import math
@@ -20,32 +20,28 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 
 class FileTable:
-    """The `TableStore` of partition `number` in a log's file. It writes into the open transaction of `log`."""
+    """The TableStore of one partition. It writes within the open transaction of `log`."""
 
     def __init__(self, number: int, log: LogFile, decoder: OutputDecoder, now_ms: Callable[[], int]) -> None:
         self._number, self._log, self._decoder, self._now_ms = number, log, decoder, now_ms
         self.closed_calls = log.count_closed(number)
         oldest_ms = log.closed_at_ms(number, 0)
         self._oldest_ms = math.inf if oldest_ms is None else oldest_ms
-        """No row has closed earlier. So most transactions need not look for calls to forget."""
+        """A lower bound on all closing times, which lets most transactions skip the expiry query."""
         self._staged_closed = 0
         self._recalled: set[str] = set()
-        """Closed calls that were read since the last commit. If they change, they were already counted as closed."""
-
-    # ---- a start --------------------------------------------------------------------------------------------------
+        """Closed calls read since the last commit. They are already counted, which `stage` must allow for."""
 
     def checkpoint(self) -> Checkpoint | None:
-        """The checkpoint that the table has reached, or None if it has none. Raises DecodeError."""
         found = self._log.in_table(self._number, '"key" = ?', CHECKPOINT_KEY)
         return self._decoder.checkpoint(found[0][1]) if found else None
 
     def open_calls(self) -> Iterator[CallRecord]:
-        """The records of the calls that are not closed. Raises DecodeError."""
         for _, value, _ in self._log.in_table(self._number, 'closed_at_ms IS NULL AND "key" != ?', CHECKPOINT_KEY):
             yield self._decoder.record(value)
 
     def late_calls(self) -> Iterator[CallRecord]:
-        """The records of closed calls whose effect may still exist. Raises DecodeError."""
+        """Yield the closed calls whose side effect may still exist."""
         for _, value, _ in self._log.in_table(self._number, "is_late"):
             yield self._decoder.record(value)
 
@@ -56,7 +52,7 @@ class FileTable:
         self.undo()
 
     def fill(self, rows: Iterable[Change]) -> None:
-        """Replace the table by these rows of the topic. The last row of a key counts, and None deletes the key."""
+        """Replace the table with these rows. The last row for a key wins, and a value of None deletes it."""
         newest: dict[bytes, bytes | None] = {}
         for key, value in rows:
             newest.pop(key, None)
@@ -65,13 +61,8 @@ class FileTable:
         self._write([table_row(key, value, self._decoder) for key, value in newest.items() if value is not None], [])
         self.closed_calls = self._log.count_closed(self._number)
 
-    # ---- ClosedCalls, for the fold --------------------------------------------------------------------------------
-
     def recall(self, call_id: str) -> CallRecord | None:
-        """The record of a closed call or a ledger, or None.
-
-        A call is noted, so that `stage` does not count it twice.
-        """
+        """Return the record of a closed call or a ledger, or None."""
         found = self._log.in_table(self._number, '"key" = ? AND closed_at_ms IS NOT NULL', call_id.encode())
         if not found:
             return None
@@ -80,16 +71,14 @@ class FileTable:
         return self._decoder.record(found[0][1])
 
     def due(self, before_ms: int) -> list[tuple[int, str]]:
-        """(closed_at_ms, call_id) of all calls that closed before `before_ms` in stream time, oldest first."""
+        """Return (closed_at_ms, call_id) for the calls that closed before `before_ms`, oldest first."""
         found = self._log.closed_before(self._number, before_ms) if before_ms > self._oldest_ms else []
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in found]
 
-    # ---- a transaction --------------------------------------------------------------------------------------------
-
     def stage(self, ended: TableChanges, rows: list[Change]) -> None:
-        """Write the changed records and the checkpoint, and delete the forgotten calls.
+        """Write the changed records and the checkpoint, and delete the expired calls.
 
-        `rows` are the `table_rows` of the transaction.
+        `rows` is their encoded form: a checkpoint tombstone, the changed calls, the expired calls, the new checkpoint.
         """
         written = [
             _row_of(record, row[1] or b"") for record, row in zip(ended.changed.values(), rows[1:], strict=False)
@@ -108,13 +97,13 @@ class FileTable:
         self.undo()
 
     def undo(self) -> None:
-        """Forget the counts of the open transaction. After an abort, the log itself has dropped the rows."""
+        """Reset the per-transaction counts. SQLite rolls back the rows itself."""
         self._staged_closed = 0
         self._recalled = set()
 
 
 def table_row(key: bytes, value: bytes, decoder: OutputDecoder) -> TableRow:
-    """The row of a record or a checkpoint. An unreadable value is stored too, and its reader reports it."""
+    """Build the row for an encoded record or checkpoint. An undecodable value is kept, and fails when it is read."""
     try:
         return TableRow(key, value) if key == CHECKPOINT_KEY else _row_of(decoder.record(value), value)
     except DecodeError:
@@ -122,7 +111,7 @@ def table_row(key: bytes, value: bytes, decoder: OutputDecoder) -> TableRow:
 
 
 def input_ends(decoder: OutputDecoder, value: bytes) -> list[int] | None:
-    """The next offset of each input, from a decision with a checkpoint. None for any other value."""
+    """Return each input's next offset from an encoded decision's checkpoint, or None if it has no valid one."""
     try:
         checkpoint = decoder.glance(value).checkpoint
     except DecodeError:
@@ -134,6 +123,7 @@ def input_ends(decoder: OutputDecoder, value: bytes) -> list[int] | None:
 
 def _row_of(record: CallRecord, value: bytes) -> TableRow:
     is_closed = record.closed_at_ms is not None
+    # To save space, a closed call's row can refer to the arguments in its ToolCall, at offset `incarnation`.
     has_both = is_closed and record.incarnation is not None and record.arguments
     opened_with = (record.incarnation or 0, record.arguments or b"") if has_both else None
     return TableRow(record.call_id.encode(), value, record.closed_at_ms, is_closed and is_late(record), opened_with)

@@ -1,1 +1,1 @@
-"""Connects the engine to Kafka: it fetches records and commits transactions. It knows tasks, but no processes."""
+"""The processor's Kafka I/O: fetching records, committing transactions and checking group membership."""

@@ -1,7 +1,7 @@
-"""Says how long a transaction may stay open while more records come.
+"""Limits how long a transaction stays open while records keep arriving.
 
-Each commit makes the worker wait for the cluster. While the worker keeps up, a short transaction keeps the latency low.
-Under a backlog the waiting records are late anyway, and fewer commits decide them sooner.
+Each commit blocks the worker. While it keeps up, short transactions keep latency low. Under a backlog, records are late
+anyway, and fewer commits clear them sooner.
 """
 
 from typing import NamedTuple
@@ -21,6 +21,5 @@ class CommitInterval(NamedTuple):
 
 
 def commit_interval(commit_interval_ms: int, transaction_timeout_ms: int) -> CommitInterval:
-    """Under a backlog the interval is ten times as long, up to a second and a tenth of the transaction's timeout."""
     grown_ms = min(_GROWTH * commit_interval_ms, _LONGEST_MS, _SHARE_OF_TIMEOUT * transaction_timeout_ms)
     return CommitInterval(commit_interval_ms / 1000, max(commit_interval_ms, grown_ms) / 1000)

@@ -1,4 +1,4 @@
-"""The meaning of the consumer's error events for the process."""
+"""Classifies the consumer's error events as transient, fatal for one partition, or fatal for the worker."""
 
 import traceback
 from pathlib import Path
@@ -26,20 +26,19 @@ class ConsumerFencedError(FencedError):
     """The group coordinator has fenced the consumer, which cannot join again."""
 
 
-# A processor keeps running while the credentials of a cluster change. Other programs report the error at once.
+# Unlike other clients, the processor tolerates authentication failures, to survive a credential rotation.
 _PASSING = PASSING | {KafkaError._AUTHENTICATION}
 
 
 def is_end_of_partition(message: Message) -> bool:
-    """Whether the event says that the partition has no more records for now."""
     error = message.error()
     return error is not None and error.code() == KafkaError._PARTITION_EOF
 
 
 def fetch_fault(message: Message, group: str = "of the processors") -> EpochfenceError | None:
-    """The error that ends the process, or None if the event passes by itself. No record is skipped without a decision.
+    """Return the exception to raise for an error event, or log it and return None if it is transient.
 
-    `group` is the consumer's group.
+    An unreadable record halts its partition rather than being skipped. `group` is used only in messages.
     """
     error = message.error()
     assert error is not None
@@ -72,7 +71,7 @@ def fetch_fault(message: Message, group: str = "of the processors") -> Epochfenc
 
 
 def place_of_bug(error: Exception) -> str:
-    """The type and the place of a bug. Its message is left out, because it may contain a sender's values."""
+    """Format an exception for the log. Unexpected types omit the message, which could leak payloads."""
     if isinstance(error, InvariantError | RecordTooLargeError):
         return f"{type(error).__name__}: {error}"
     place = traceback.extract_tb(error.__traceback__)[-1]

@@ -1,11 +1,12 @@
-"""Moves fetched records into the merges, and decides when an input is at its end.
+"""Feeds fetched records into each partition's merge, and tracks when an input topic is fully fetched.
 
-An input is at its end if the merge need not wait for it (protocol, *Merge order*). The end-of-partition event is true
-only for its moment. Later records may exist that were not fetched yet. So an end is believed only while both are true:
-
-1. The high watermark of the last fetch shows no later record. If it does, the merge waits for the record, but at most
-   for DOUBT_S, because an open transaction looks the same. After that only Timeouts wait (timeout_gate.py).
-2. The process did not stand still. After a pause every input may have new records. So all ends are asked for again.
+The merge (engine/merge.py) orders four input topics by timestamp, so it waits for an empty input until that input is
+marked as at its *end*. An end-of-partition (EOF) event sets the mark, but can be outdated at once. The mark is cleared
+in two cases:
+1. The high watermark of the last fetch shows later records. The end is then *suspect*, and the merge waits for them,
+   but at most SUSPECT_END_WAIT_S, because an open transaction may be hiding them. After that only Timeouts wait
+   (engine/timeout_gate.py).
+2. The process was suspended or stalled. Any input may have new records, so fresh EOF events are requested.
 """
 
 import time
@@ -27,14 +28,13 @@ from epochfence.logger import Log
 log = Log()
 
 DOUBT_S: Final = 1.0
-"""How long the merge waits for a record that only the high watermark shows, after the input was at its end."""
 _ANSWER_DOUBT_S: Final = 0.1
-"""The same for an answer, if the consumer has nothing left to deliver. A Timeout waits longer by itself."""
+"""The shorter wait for results and compensations once the consumer is drained. The TimeoutGate covers the rest."""
 STANDSTILL_S: Final = 1.0
-"""If a fetch returns so much later than the one before, no end is believed. It is far above any `patience_s`."""
+"""A gap this long between two fetches invalidates all ends. It is far above any poll timeout."""
 _BATCH: Final = 4_000
 _SLICE: Final = 250
-"""A batch is taken in slices whose messages fit into the CPU's cache."""
+"""A batch is consumed in slices that fit in the CPU cache."""
 _BUFFERED_MAX_RECORDS: Final = 400_000
 _BUFFERED_MAX_BYTES: Final = 256 << 20
 """The limit for all merges of the process together."""
@@ -42,11 +42,10 @@ _STALL_S: Final = 60.0
 _ASK_TIMEOUT_S: Final = 5.0
 _UNTOLD_S: Final = 10.0
 _LOOK_S: Final = 10.0
-"""How long another consumer may take to read a record that seems unreadable."""
 
 Tasks = Mapping[int, PartitionTask]
 Here = tuple[int, int]
-"""(input, partition)."""
+"""(index in INPUT_TOPICS, partition)."""
 
 
 @dataclass(slots=True)
@@ -67,8 +66,7 @@ class HiddenInput(NamedTuple):
 
 
 def can_be_read(config: Mapping[str, Any], place: TopicPartition) -> bool:
-    """Whether another consumer can read on from there. Also True if the cluster does not answer; then it is asked
-    again."""
+    """Whether a new consumer can read from this offset. Also True during an outage, so that the caller retries."""
     consumer = open_client(Consumer, dict(config))
     is_unwell = False
     try:
@@ -92,7 +90,7 @@ def can_be_read(config: Mapping[str, Any], place: TopicPartition) -> bool:
 
 
 def _is_answered_about(consumer: Consumer, place: TopicPartition) -> bool:
-    """Whether the leader of the partition answers. A consumer without any broker gets no error event, only silence."""
+    """Query the leader directly, because a consumer that reaches no broker gets no error event."""
     try:
         consumer.get_watermark_offsets(place, _ASK_TIMEOUT_S, cached=False)
     except KafkaException:
@@ -103,8 +101,8 @@ def _is_answered_about(consumer: Consumer, place: TopicPartition) -> bool:
 class Fetcher:
     """Fills the merges of a worker's partitions.
 
-    `input_topics` has the order of INPUT_TOPICS. `group` is the consumer's group. `reader_config` is for another
-    consumer, which checks a record that seems unreadable.
+    `input_topics` is in INPUT_TOPICS order. `reader_config` configures the temporary consumers that double-check a
+    seemingly unreadable record.
     """
 
     def __init__(
@@ -117,14 +115,13 @@ class Fetcher:
         self._number_of = {topic: number for number, topic in enumerate(input_topics)}
         self._hearing = Hearing()
         self._paused: set[Here] = set()
-        """Inputs that are paused because many of their records wait."""
+        """Inputs paused for backpressure."""
         self._stopped: set[int] = set()
         self._ends: dict[Here, int] = {}
-        """The offset of each end-of-partition event."""
         self._high_watermarks: dict[Here, int] = {}
         self._doubts: dict[Here, _DoubtedEnd] = {}
         self._untold_since_s: dict[Here, float] = {}
-        """When the end was asked for after a pause, for inputs without an answer yet."""
+        """Inputs that await a fresh EOF event after a process stall or an assignment."""
         self._waiting_since_s: dict[Here, float] = {}
         """Since when the high watermark shows records that do not arrive."""
         self._hidden: dict[Here, HiddenInput] = {}
@@ -133,11 +130,11 @@ class Fetcher:
         self._fetched_at_s = time.monotonic()
 
     def fetch(self, tasks: Tasks, patience_s: float, assigned: Callable[[], bool], may_block: bool = True) -> int:
-        """Offer new records to the merges. Waits at most `patience_s` for the first one. Returns their number.
+        """Poll a batch into the merges, waiting up to `timeout_s` for the first message. Return the message count.
 
-        `assigned` is called after each call that may have caused a rebalance. If it returns True, the fetched records
-        belong to the old assignment and are dropped. Raises EpochfenceError for a fault that does not pass.
-        `may_block` allows the periodic check of the connection, which takes seconds if a broker is down.
+        `check_rebalance` is called after each poll. If it returns True, the messages belong to the old assignment and
+        are dropped. `may_block` allows the periodic connection check, which takes seconds if a broker is down. Raises
+        EpochfenceError for a non-transient error.
         """
         fetched = self._fetch(tasks, patience_s, assigned, may_block)
         now_s, before_s = time.monotonic(), self._fetched_at_s
@@ -169,7 +166,7 @@ class Fetcher:
         return fetched
 
     def _listen(self, tasks: Tasks) -> None:
-        """Raise ClusterError if the consumer has lost the cluster and a new consumer has not."""
+        """Raise ClusterError if this consumer is cut off from a cluster that a new consumer can reach."""
         if not self._hearing.is_due:
             return
         here = [(number, task) for task in tasks.values() for number in range(len(self._topics))]
@@ -183,12 +180,11 @@ class Fetcher:
             raise ClusterError(f"the consumer has lost the cluster: {why}. A new start connects again")
 
     def _known(self, task: PartitionTask, number: int) -> int:
-        """The offset up to which an input was fetched."""
         return max(task.merge.position(number), self._ends.get((number, task.number), 0))
 
     def _take(self, tasks: Tasks, messages: list[Message]) -> None:
         again: set[Here] = set()
-        """Inputs that will be read again. Their later records in this batch come after a skipped one."""
+        """Inputs rewound after an error. Their later messages in this batch follow a gap and are dropped."""
         for message in messages:
             partition = message.partition() or 0
             task = tasks.get(partition)
@@ -198,7 +194,8 @@ class Fetcher:
                 elif task is not None:
                     number = self._number_of[message.topic() or ""]
                     if (number, partition) in again:
-                        continue  # it is not the end of what will be read again
+                        # This EOF predates the seek.
+                        continue
                     self._ends[number, partition] = message.offset() or 0
                     self._untold_since_s.pop((number, partition), None)
                     self._waiting_since_s.pop((number, partition), None)
@@ -211,7 +208,7 @@ class Fetcher:
                     )
 
     def _look_into(self, task: PartitionTask | None, message: Message) -> set[Here]:
-        """Raise the error of an error event, unless it passes by itself. Returns the input that must be read again."""
+        """Handle an error event: ignore it, raise, or seek back to retry. Return the rewound input, if any."""
         fault = fetch_fault(message, self._group)
         if fault is None or (task is None and isinstance(fault, PartitionFaultError)):
             return set()
@@ -227,13 +224,12 @@ class Fetcher:
         task.merge.doubt_end(here[0])
         return {here}
 
-    # ---- ends -----------------------------------------------------------------------------------------------------
+    # ---- end-of-input tracking ---------------------------------------------------------------------------------------
 
     def look_at_ends(self, task: PartitionTask) -> dict[int, InputEnd]:
-        """Check the ends of a partition's inputs against the high watermark of their last fetch.
+        """Update a partition's end marks from the cached high watermarks. Return the ends that its TimeoutGate needs.
 
-        Returns the ends for its TimeoutGate. Raises PartitionFaultError if there are records that never arrive.
-        librdkafka cannot read such a batch, and it must not be skipped.
+        Raises PartitionFaultError if records never arrive, as with a corrupt batch, which must not be skipped.
         """
         now_s = time.monotonic()
         has_timeouts = bool(task.merge.records(TIMEOUTS))
@@ -245,7 +241,8 @@ class Fetcher:
                 if not task.merge.has_end(number):
                     continue
             if now_s - self._untold_since_s.get(here, -_UNTOLD_S) < _UNTOLD_S:
-                continue  # the known high watermark is older than the pause
+                # The cached high watermark predates the stall or the assignment.
+                continue
             high_watermark = self._high_watermark(here)
             known = self._known(task, number)
             if high_watermark > known:
@@ -261,13 +258,13 @@ class Fetcher:
         return ends
 
     def _high_watermark(self, here: Here) -> int:
-        """The highest that a fetch has reported. A failed fetch reports -1, and a new leader may report an old one."""
+        """Return the highest value seen, because a failed fetch reports -1 and a new leader may report an old one."""
         reported: int = self._consumer.get_watermark_offsets(self._partition(here), cached=True)[1]
         highest = self._high_watermarks[here] = max(reported, self._high_watermarks.get(here, -1))
         return highest
 
     def _doubt_end(self, task: PartitionTask, here: Here, now_s: float) -> None:
-        """Let the merge wait once for the record that the high watermark shows, however many more follow it."""
+        """Clear the end mark, and set it again when the wait expires. The merge waits only once per position."""
         number = here[0]
         doubt = self._doubt_about(task, here)
         if doubt is not None:
@@ -279,12 +276,12 @@ class Fetcher:
             task.merge.doubt_end(number)
 
     def _doubt_about(self, task: PartitionTask, here: Here) -> _DoubtedEnd | None:
-        """The doubt about an input's end, unless a record has arrived since."""
+        """Return the input's suspect end, unless a record has arrived since."""
         doubt = self._doubts.get(here)
         return doubt if doubt is not None and doubt.position == task.merge.position(here[0]) else None
 
     def hidden_inputs(self, tasks: Tasks) -> list[HiddenInput]:
-        """The inputs whose high watermark shows records after their end. A time counts from the first such call."""
+        """Return the inputs with a suspect end. `since_s` is when this method first reported that offset."""
         hidden: dict[Here, HiddenInput] = {}
         for here in self._doubts:
             number, task = here[0], tasks[here[1]]
@@ -297,7 +294,10 @@ class Fetcher:
         return list(hidden.values())
 
     def _refuse_to_wait_for_ever(self, here: Here, known: int, now_s: float) -> None:
-        """Raise PartitionFaultError if records from offset `known` on have not arrived for too long."""
+        """Raise if committed records have not arrived for too long.
+
+        The error is ClusterError if a new consumer can read them, and PartitionFaultError otherwise.
+        """
         since_s = self._waiting_since_s.setdefault(here, now_s)
         if now_s - since_s <= _STALL_S:
             return
@@ -322,8 +322,7 @@ class Fetcher:
         )
 
     def _ask_for_every_end(self, tasks: Tasks) -> None:
-        """After a pause no end is known. Fetch each input again from its position, so that its end is reported
-        again."""
+        """Seek each fully fetched input to its current position, which makes librdkafka report EOF again."""
         self._waiting_since_s.clear()
         self._hearing.stood_still()
         log.info("the process stood still: asking for the ends of all inputs again")
@@ -344,9 +343,9 @@ class Fetcher:
         self._doubts.clear()
 
     def _seems_fetched_to_its_end(self, task: PartitionTask, here: Here) -> bool:
-        """Whether the merge would go on without this input, at once or after its waiting records or a doubt.
+        """Whether the input has an end mark, or will get one without another fetch.
 
-        Any other input is in a backlog or not fetched yet. Asking it again would only drop what was read ahead.
+        Any other input has a backlog or was not fetched yet, and a seek would only discard its prefetched records.
         """
         if task.merge.has_end(here[0]) or self._doubt_about(task, here) is not None:
             return True
@@ -354,10 +353,9 @@ class Fetcher:
         return task.merge.position(here[0]) == high_watermark
 
     def decided_to(self, tasks: Tasks) -> dict[tuple[str, int], int]:
-        """(topic, partition) -> the offset before which everything is decided and committed.
+        """Return, by (topic, partition), the offset before which everything is decided and committed.
 
-        Control records and aborted records may follow the last record. So if everything is decided, this is the
-        reported end.
+        A caught-up input uses its EOF offset, so that trailing markers and aborted records do not count as lag.
         """
         offsets: dict[tuple[str, int], int] = {}
         for task in tasks.values():
@@ -368,7 +366,7 @@ class Fetcher:
         return offsets
 
     def undecided(self, task: PartitionTask) -> int:
-        """About how many records of the partition wait for their decision, by the high watermarks of the last fetch."""
+        """Estimate the partition's undecided records from the cached high watermarks."""
         undecided = 0
         for number in range(len(self._topics)):
             high_watermark: int = self._consumer.get_watermark_offsets(
@@ -380,7 +378,7 @@ class Fetcher:
     # ---- back-pressure --------------------------------------------------------------------------------------------
 
     def balance(self, tasks: Tasks) -> None:
-        """Pause an input that has too many waiting records, and resume it when they are used."""
+        """Pause inputs that exceed their share of the buffer limit, and resume them below a quarter of it."""
         share = max(1, len(tasks) * len(self._topics))
         max_records, max_bytes = _BUFFERED_MAX_RECORDS // share, _BUFFERED_MAX_BYTES // share
         for task in tasks.values():
@@ -396,10 +394,10 @@ class Fetcher:
                     self._consumer.resume([self._partition(here)])
                     self._paused.discard(here)
 
-    # ---- what happened to the partitions --------------------------------------------------------------------------
+    # ---- assignment changes ------------------------------------------------------------------------------------------
 
     def arrived(self, partitions: Iterable[int] = ()) -> None:
-        """Forget all ends after an assignment. The consumer may still have high watermarks from before it."""
+        """Reset all state and wait for fresh EOF events, because the consumer's cached high watermarks may be stale."""
         self._paused.clear()
         self._stopped.clear()
         self._hearing = Hearing()
@@ -409,7 +407,7 @@ class Fetcher:
                 self._untold_since_s[number, partition] = self._fetched_at_s
 
     def rewound(self, number: int) -> None:
-        """The partition is fetched again from its last commit, and its merge is empty."""
+        """Reset a partition's state after the worker has cleared its merge and rewound it to the last commit."""
         self._hearing = Hearing()
         paused = [here for here in self._paused if here[1] == number]
         if paused:
@@ -428,7 +426,6 @@ class Fetcher:
         self._fetched_at_s = time.monotonic()
 
     def stop(self, number: int) -> None:
-        """Stop fetching this partition."""
         self._consumer.pause([TopicPartition(topic, number) for topic in self._topics])
         self._stopped.add(number)
 

@@ -1,7 +1,7 @@
-"""Ends a process that hangs in a call of librdkafka. Its parent starts it again, and the next start cleans up.
+"""Exits the process if it hangs in librdkafka. The supervisor restarts it, and recovery cleans up.
 
-Nothing else can end such a call. With librdkafka 2.16 send_offsets_to_transaction() ignores its time limit
-(confluentinc/librdkafka#5456).
+Such a call cannot be interrupted in any other way. For example, `send_offsets_to_transaction()` ignores its timeout in
+librdkafka 2.16 (confluentinc/librdkafka#5456).
 """
 
 import os
@@ -22,35 +22,33 @@ def _nothing() -> None:
 
 
 class Overseer:
-    """A thread that checks the process now and then. A thread for each call would cost every transaction two switches.
+    """Checks deadlines in one background thread. A thread per call would add two context switches per transaction.
 
-    `amiss` returns the fault of the whole process in words, or None.
+    `check_liveness` returns a description of any other problem that should end the process, or None.
     """
 
     def __init__(self, amiss: Callable[[], str | None] = _nothing) -> None:
         self._amiss = amiss
         self.failure: EpochfenceError | None = None
-        """The error with which the process is already ending. If its cleanup hangs, the user still gets this error."""
+        """The error that the process is already exiting with. It is reported if the cleanup hangs."""
         self._watched: tuple[str, float] | None = None
-        """The current step, and when it must be over, in monotonic seconds."""
+        """(description, monotonic deadline)."""
         self._looker: threading.Thread | None = None
         self._over = threading.Event()
 
     def start(self) -> None:
-        """Start the checks. `watching` also starts them."""
         if self._looker is None:
             self._looker = threading.Thread(target=self._look_on, name="overseer", daemon=True)
             self._looker.start()
 
     def stop(self) -> None:
-        """End the checks, and wait for the thread."""
         self._over.set()
         if self._looker is not None:
             self._looker.join()
 
     @contextmanager
     def watching(self, step: str, within_s: float) -> Iterator[None]:
-        """Limit the time of the code in this context. `step` completes the message "could not …"."""
+        """Exit the process if the block exceeds `timeout_s`. `step` completes the message "could not …"."""
         self.start()
         outer, self._watched = self._watched, (step, time.monotonic() + within_s)
         try:
@@ -62,7 +60,7 @@ class Overseer:
         before: str | None = None
         while not self._over.wait(_LOOK_EVERY_S):
             why = self._overdue() or self._amiss()
-            # After a pause the process gets a moment to notice that the call has returned.
+            # Require two consecutive failures, so that a process resuming from suspension has time to finish the call.
             if why is not None and why == before:
                 advice = "A new start continues, and no event is lost or decided twice"
                 _end(self.failure or ClusterError(f"{why}. {advice}"))

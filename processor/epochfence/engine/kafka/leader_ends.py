@@ -1,14 +1,13 @@
-"""Asks the leaders of `results` and `compensations` for their ends, so that a Timeout does not pass a hidden answer.
+"""Polls the leaders of `results` and `compensations` for their end offsets, so a Timeout cannot overtake a result.
 
-To a consumer, a broker that has frozen looks like a partition without new records:
-
-1. A fetch reports the end of `results`. The broker freezes, and the next fetch waits for its timeout.
+To a consumer, a frozen broker looks like a partition without new records:
+1. A fetch reports the end of `results`. The broker freezes, and the next fetch hangs until it times out.
 2. The cluster elects another leader, which acknowledges a result.
-3. The call's Timeout arrives from a healthy broker. By the end from step 1, nothing precedes it.
+3. The call's Timeout arrives from a healthy broker. Judging by the end from step 1, no result precedes it.
 
-So a Timeout relies on an end only if the leader has just confirmed it. The questions are asked all the time, so that a
-Timeout on a healthy cluster does not wait for one. After a failed question the consumer may still wait for the old
-leader, and miss what the new one gets between two questions. For a while each Timeout then waits for the next one.
+So the TimeoutGate trusts an end offset only if the leader confirmed it recently. Polling is continuous, so on a healthy
+cluster a Timeout does not wait. After a failed poll, the consumer may still be stuck on the old leader and miss records
+written between two polls. For a while, each Timeout then waits for the next poll.
 """
 
 import threading
@@ -28,17 +27,16 @@ from epochfence.logger import Log
 log = Log()
 
 VALID_S: Final = 1.5
-"""How long a leader's answer is believed. By default a cluster replaces a silent leader after 9 seconds."""
+"""How long a leader's response is trusted. By default, Kafka replaces a silent leader after 9 seconds."""
 _DISTRUST_S: Final = 30.0
-"""How long the consumer may need to find a new leader: a request's timeout, and some attempts to connect."""
+"""How long the consumer may need to find a new leader: one request timeout plus a few connection attempts."""
 _ASK_EVERY_S: Final = 0.5
 _ASK_TIMEOUT_S: Final = 5.0
 _RECONNECT_S: Final = 3.0
-"""The shortest time between two new clients. Each one authenticates again."""
+"""Rate-limits new admin clients, because each one authenticates again."""
 _LATEST: Final[OffsetSpec] = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 Place = tuple[str, int]
-"""(topic, partition)."""
 
 
 class _Answer(NamedTuple):
@@ -47,7 +45,7 @@ class _Answer(NamedTuple):
 
 
 class LeaderEnds(threading.Thread):
-    """A thread with its own connections. `input_topics` has the order of INPUT_TOPICS. Times are monotonic."""
+    """A thread with its own connections. `input_topics` is in INPUT_TOPICS order. Times are monotonic."""
 
     def __init__(self, admin_config: Mapping[str, Any], input_topics: tuple[str, ...]) -> None:
         super().__init__(name="leader ends", daemon=True)
@@ -59,14 +57,14 @@ class LeaderEnds(threading.Thread):
         self._over = threading.Event()
 
     def follow(self, partitions: Iterable[int], now_s: float) -> None:
-        """Ask about these partitions from now on. The consumer's first end of a new one needs no confirmation."""
+        """Poll these partitions from now on. For a new one, the consumer's own end offset is trusted at first."""
         places = [(self._topics[number], partition) for partition in partitions for number in ANSWERS]
         for place in set(places).difference(self._places):
             self._answers[place] = _Answer(0, now_s + VALID_S)
         self._places = places
 
     def confirm(self, partition: int, ends: Mapping[int, InputEnd]) -> dict[int, InputEnd]:
-        """The ends that the consumer has seen, each with the last answer of its leader."""
+        """Combine the consumer's end offsets with each leader's latest high watermark and its expiry."""
         confirmed = {}
         for number, end in ends.items():
             answer = self._answers[self._topics[number], partition]
@@ -75,7 +73,6 @@ class LeaderEnds(threading.Thread):
         return confirmed
 
     def run(self) -> None:
-        """Ask until `stop`."""
         is_failing = False
         reconnect_at_s = 0.0
         while not self._over.wait(_ASK_EVERY_S):
@@ -94,13 +91,13 @@ class LeaderEnds(threading.Thread):
         close_admin(self._admin)
 
     def stop(self) -> None:
-        """End after the present question."""
         self._over.set()
 
     def _ask(self, *, separately: bool) -> None:
-        """Store the answers. Raises ClusterError if a partition has none.
+        """Update `_watermarks`. Raises ClusterError if any partition fails.
 
-        A request ends only with its slowest leader. With `separately`, that one delays no other partition.
+        A request waits for its slowest leader. `separately` sends one per partition, so that the others are not
+        delayed.
         """
         places = self._places
         if not places:

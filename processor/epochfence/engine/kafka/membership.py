@@ -1,10 +1,10 @@
-"""A worker's membership in the processors' group, as the cluster sees it.
+"""Checks a worker's membership in the consumer group by querying the coordinator.
 
-A fenced worker must know whether a second process has its slot, because then it is not restarted. That needs two facts:
-
-1. The coordinator lists another member for the slot. The worker's own unanswered join does not count.
-2. That member outlives a session timeout, so it sends heartbeats. A JoinGroup of the worker that the network has
-   delayed also creates a member, which sends none.
+A *slot* is a worker's fixed name, used as its `group.instance.id`. A fenced worker must not be restarted if a second
+process has taken its slot. That is established in two steps:
+1. The coordinator lists another member for the slot. The worker's own pending join does not count.
+2. That member outlives a session timeout, so it sends heartbeats. A delayed JoinGroup request from this worker also
+   creates a member, but that one expires.
 
 Each request uses a new connection, because the consumer may have lost every broker without an error
 (confluentinc/librdkafka#5301).
@@ -32,7 +32,7 @@ _JOINS_WITHIN_S = 3.0
 _ASK_EVERY_S = 5.0
 _WATCH_EVERY_S = 0.2
 _EXPIRES_WITHIN_S = 2.0
-"""A coordinator may remove a member this much later than its session has ended."""
+"""How long after a session timeout the coordinator may take to remove the member."""
 _STABLE_WITHIN_S = 30.0
 _SETTLED = frozenset({ConsumerGroupState.STABLE, ConsumerGroupState.EMPTY, ConsumerGroupState.DEAD})
 
@@ -40,17 +40,15 @@ _SETTLED = frozenset({ConsumerGroupState.STABLE, ConsumerGroupState.EMPTY, Consu
 def is_other_member(listed_id: str | None, own_id_before: str, own_id_after: str, *, is_fenced: bool = False) -> bool:
     """Whether the member that the coordinator lists for a slot is certainly not this consumer.
 
-    The own ids are the consumer's, before and after the request. A consumer without an id proves nothing: it may be
-    joining, and learns the listed id only when the rebalance is over. That does not apply if the coordinator has
-    fenced the consumer (`is_fenced`), which ends its join.
+    `own_id_before` and `own_id_after` are the consumer's member id before and after the request. Without an id it may
+    be joining as the listed member, since it learns its id only when the rebalance completes. A fenced consumer
+    (`is_fenced`) cannot be joining.
     """
     knows_own_id = bool(own_id_before) and own_id_before == own_id_after
     return (knows_own_id or is_fenced) and listed_id not in (None, own_id_after)
 
 
 class Membership:
-    """The membership of a slot. `member_id` returns the id of its consumer in the group."""
-
     def __init__(self, settings: Settings, bootstrap: str, slot: str, member_id: Callable[[], str]) -> None:
         self._config, self._slot, self._member_id = admin_config(settings, bootstrap), slot, member_id
         self._group = processor_consumer_config(settings, bootstrap, slot)["group.id"]
@@ -60,19 +58,17 @@ class Membership:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the group has given the slot its partitions, perhaps none."""
+        """Whether the slot has received its assignment, which may be empty."""
         return self._outside_since is None
 
     def joined(self) -> None:
-        """The group has given the slot its partitions, perhaps none."""
         self._outside_since = None
 
     def left(self) -> None:
-        """The slot has no partitions until the next assignment."""
         self._outside_since, self._missed = time.monotonic(), 0
 
     def raise_if_forgotten(self) -> None:
-        """Raise ClusterError if the slot waits for partitions, but the group does not know it."""
+        """Raise ClusterError if the worker awaits an assignment from a group that no longer lists it."""
         if self._outside_since is None or time.monotonic() - self._outside_since < _ASK_EVERY_S:
             return
         self._outside_since = time.monotonic()
@@ -84,7 +80,8 @@ class Membership:
         is_known = described is not None and any(m.member_id == self._member_id() for m in described.members)
         is_settled = described is None or described.state in _SETTLED
         self._missed = self._missed + 1 if is_settled and not is_known else 0
-        if self._missed > 1:  # at the first time the consumer may be about to join
+        # Tolerate one miss, as the consumer may be about to join.
+        if self._missed > 1:
             raise ClusterError(f"the group {self._group} has forgotten this slot. A new start joins it again")
 
     def is_replaced(self, *, is_fenced: bool = False) -> bool:
@@ -100,9 +97,9 @@ class Membership:
             time.sleep(_WATCH_EVERY_S)
 
     def is_replacement_alive(self, stopping: Callable[[], bool]) -> bool:
-        """Whether the slot's member was seen to outlive a session. Close the consumer first. Raises ClusterError.
+        """Wait to see whether the slot's member outlives a session. Close the consumer first. Raises ClusterError.
 
-        The session counts from when the group is stable, because a member that waits to join does not expire.
+        The wait starts once the group is stable, because a member that is waiting to join does not expire.
         """
         give_up_at = time.monotonic() + _STABLE_WITHIN_S
         expires_at: float | None = None
@@ -122,12 +119,11 @@ class Membership:
         return False
 
     def _listed_id(self, described: ConsumerGroupDescription | None) -> str | None:
-        """The id of the member that has this slot, according to the coordinator."""
         members = [] if described is None else described.members
         return next((member.member_id for member in members if member.group_instance_id == self._slot), None)
 
     def _described(self) -> ConsumerGroupDescription | None:
-        """The group, or None if the cluster does not know it."""
+        """Describe the group, or return None if it does not exist."""
         admin = lasting_admin(self._config)
         try:
             future = request_description(admin, self._group, _ASK_TIMEOUT_S)
@@ -136,4 +132,5 @@ class Membership:
             described: ConsumerGroupDescription = wait(f"describe the group {self._group}", future)
             return described
         finally:
-            close_admin(admin)  # an error's traceback keeps this frame, and so the client, until a garbage collection
+            # A traceback would otherwise keep the client alive until the next garbage collection.
+            close_admin(admin)

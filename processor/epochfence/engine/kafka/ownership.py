@@ -1,9 +1,11 @@
-"""Says which partitions of the log a member of the processors' group decides.
+"""Derives the partitions that a worker owns from its consumer group assignment.
 
-A member decides partition p if the group has assigned it partition p of `tool-calls`, and p is below the pinned count.
-It then reads p of all four inputs. The range assignor keeps these four together only while the topics have equal
-counts. But it gives each partition of one topic to exactly one member, and the coordinator fences an offset commit by
-the group's generation, not by the assignment.
+A worker owns partition p, and reads it from all four input topics, if it was assigned partition p of `tool-calls` and p
+is below the log's pinned partition count.
+
+The other topics' assignments are ignored, because the range assignor co-locates topics only while their partition
+counts are equal. This is safe: each `tool-calls` partition has exactly one owner, and the coordinator fences offset
+commits by group generation, not by assignment.
 """
 
 from collections.abc import Iterable
@@ -14,6 +16,5 @@ from epochfence.log.interface import TopicFacts
 
 
 def owned_partitions(facts: TopicFacts, assigned: Iterable[TopicPartition]) -> list[int]:
-    """The partitions that a member with this assignment decides, in order."""
     of_tool_calls = (place.partition for place in assigned if place.topic == facts.input_topics[0])
     return sorted(number for number in of_tool_calls if number < facts.partition_count)

@@ -1,15 +1,13 @@
-"""Chooses the size of a worker's transactions, and the pauses between them, so that each ends before its timeout.
+"""Adapts the size of a worker's transactions, and the delay between them, so that none times out.
 
-The size begins small. It doubles while transactions are quick, and falls after a slow one.
+The size limit starts small, doubles after a fast transaction and halves after a slow one.
 
-A quota needs pauses too. A broker adds up a client's bytes over the last 10 to 11 seconds. If the sum is over the
-quota, the broker names a *throttle time* in its answer, and reads no request of the connection for so long. A
-transaction has a request for each partition, and each one would wait again. So the worker must wait outside of its
-transactions:
-
-1. A throttle time gives an estimate of the quota: the bytes of the window, divided by the window plus that time.
-2. The worker waits until the window has room, and then writes evenly at the estimated rate.
-3. The rate grows slowly until the next throttle time corrects it. After a while without one, the limit ends.
+A broker enforces a quota over a window of 10 to 11 seconds. When a client exceeds it, the broker returns a throttle
+time and mutes the connection for that long. A transaction sends one request per partition, and each would be throttled
+again, so the worker has to wait between transactions instead:
+1. Estimate the quota as bytes in the window / (window + throttle time).
+2. Wait until the window has room, then write evenly at that rate.
+3. Raise the rate slowly until the next throttle corrects it. Drop the limit after THROTTLE_EXPIRY_S without one.
 
 Bytes are counted before compression, and times are monotonic seconds.
 """
@@ -20,46 +18,42 @@ FIRST_BYTES = 256 << 10
 MAX_BYTES = 64 << 20
 _MIN_BYTES = 4 << 10
 _SLOW_SHARE = 0.25
-"""A transaction is slow if it takes this share of its timeout."""
+"""A transaction is slow if it takes this fraction of its timeout."""
 _WINDOW_S = 11.0
 """Kafka's default: quota.window.num = 11 samples of one second. The newest one is not complete."""
 _MIN_RATE = 8 << 10
-"""Other clients may have used the quota. Then the worker's own bytes say nothing about it."""
+"""A floor for the estimate, which is too low if other clients used up the quota."""
 _GROWTH_A_SECOND = 1.1
 _TRANSACTION_S = 0.25
-"""Under a quota, a transaction has the bytes of so much time."""
+"""A throttled transaction may use this many seconds' worth of the quota."""
 _WAIT_FACTOR = 20
-"""The wait for room in the window is at most so many throttle times, because a short one may have another cause."""
+"""Caps the wait for the window at this multiple of the throttle time, as a short throttle may have another cause."""
 THROTTLED_FOR_S = 30.0
-"""The cluster counts as throttling for this time after its last throttle time."""
 
 
 class Pace:
-    """The pace of one transactional id. `timeout_s` is the usual timeout of its transactions."""
+    """Paces one transactional id. `timeout_s` is its normal transaction timeout."""
 
     def __init__(self, timeout_s: float) -> None:
         self._slow_s = _SLOW_SHARE * timeout_s
         self.limit_bytes = FIRST_BYTES
-        """With this size a transaction is full."""
         self.rate: float | None = None
-        """The estimate of the quota in bytes a second, or None while the cluster does not throttle."""
+        """The estimated quota in bytes per second, or None while not throttled."""
         self.free_at_s = 0.0
         """The next transaction should not begin before this time."""
         self._window: deque[tuple[float, int]] = deque()
-        """(end, bytes) of the newest transactions."""
+        """(end time, bytes) of the transactions in the quota window."""
         self._throttle_s = 0.0
         self._throttled_at_s = self._ended_at_s = 0.0
 
     def throttled(self, seconds: float) -> None:
-        """A broker has named a throttle time."""
         self._throttle_s = max(self._throttle_s, seconds)
 
     def is_too_much(self, size_bytes: int) -> bool:
-        """Whether a transaction of this size would be slow under the quota."""
         return self.rate is not None and size_bytes > self.rate * self._slow_s
 
     def ended(self, size_bytes: int, took_s: float, now_s: float) -> None:
-        """A transaction was committed or aborted."""
+        """Update the size limit and the next start time after a commit or an abort."""
         throttle_s, self._throttle_s = self._throttle_s, 0.0
         self._window.append((now_s, size_bytes))
         while self._window[0][0] < now_s - _WINDOW_S:
@@ -91,7 +85,7 @@ class Pace:
         self.limit_bytes = max(_MIN_BYTES, min(limit, MAX_BYTES))
 
     def _room_at_s(self, rate: float) -> float:
-        """When the window has room for a full transaction."""
+        """Return when the quota window will have room for a full transaction."""
         written = self.limit_bytes
         for ended_at_s, size in reversed(self._window):
             written += size

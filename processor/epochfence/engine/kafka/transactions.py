@@ -1,44 +1,36 @@
-"""Runs transactions on a fixed transactional id, and handles each of librdkafka's errors.
+"""Runs Kafka transactions on a fixed transactional id, and handles librdkafka's errors.
 
-The commit has these steps:
+A commit has four steps:
+1. Send the input offsets. The broker rejects them if the partitions were reassigned. While they are pending, a new
+   owner blocks at startup.
+2. Produce the records, asynchronously. Failures surface in step 4.
+3. Send the offsets again if step 1 was over a second ago. A delayed commit request may have cleared their pending
+   state, and a new owner would then not block.
+4. Commit, which flushes the records.
 
-1. *send_offsets*. The cluster refuses this if the group has given the partitions to another worker. While the offsets
-   are pending, another owner waits at its start.
-2. *produce*. The records are sent in the background. A failure shows in step 4.
-3. *send_offsets* again if step 1 was more than a second ago. A late commit may have ended the pending state, and then
-   another owner would not wait.
-4. *commit*. It flushes the records and ends the transaction.
+After any failure, the transaction is aborted and the worker checks its partitions against the log, because a commit
+without a response may still have succeeded.
 
-After any failure the transaction is aborted and the partitions are compared with the log, because only the log shows
-whether a commit without an answer has happened.
+**Buffering.** A small transaction buffers its records so that the offsets go first. While the broker writes the
+previous transaction's markers, it rejects the first request with CONCURRENT_TRANSACTIONS. librdkafka retries offsets
+after retry.backoff.ms, but records only after 20 ms. A large transaction takes longer than that anyway, so it sends the
+current offsets and then streams its records. Step 1 costs two of a commit's five round trips, so a worker can run it
+early (`begin_with_offsets`) and still include the events that arrive meanwhile.
 
-The records of a short transaction are kept until its commit, so that the offsets go first. While the cluster writes the
-markers of the last transaction, it answers CONCURRENT_TRANSACTIONS to the first request of the next one. librdkafka
-repeats a request with offsets after retry.backoff.ms, but one with records only after 20 ms. A long transaction takes
-more than 20 ms anyway. So it begins with the current offsets (`place`) and hands over its records as it grows.
+**Producer replacement.** In version 1 of the transaction protocol, which librdkafka uses, a delayed request can end the
+wrong transaction:
+1. The network delays an EndTxn. librdkafka resends it and reports success.
+2. The next transaction writes some decisions.
+3. The first EndTxn arrives with the same producer epoch and commits them. That transaction is now torn, and must be
+   decided again.
 
-Step 1 takes two of a commit's five round trips. A worker can take it early (`begin_with`), and then add the events that
-have arrived meanwhile, which would otherwise wait for a whole transaction.
+So a new producer takes over the transactional id, fencing the old one's requests, after each abort and whenever a
+request may still be in flight: after a lost connection, a request timeout, or a transaction slow enough for a retry. It
+also does so after a long idle period, because librdkafka does not recover if the cluster or a proxy has closed its
+connections or expired the id.
 
-librdkafka speaks the first version of the transaction protocol. There a late request can end the wrong transaction:
-
-1. librdkafka sends EndTxn, and the network delays it.
-2. librdkafka sends it again and reports success.
-3. The next transaction begins and writes some decisions.
-4. The first EndTxn arrives. It has the same producer epoch, so it commits what step 3 has written so far. The
-   transaction is torn, and its decisions are made again.
-
-So a new producer takes over the transactional id after each abort, and before the next transaction if a request may
-still be on its way. The cluster then refuses all requests of the old producer. A request may be on its way
-
-- if a connection was lost or a request timed out. librdkafka usually logs this
-- if the transaction took so long that librdkafka may have repeated a request.
-
-A new producer also begins after a long pause. The cluster or a proxy may have closed the old connections or forgotten
-the id, and librdkafka does not recover from that.
-
-`Pace` keeps transactions small enough for their timeout. Some cannot be smaller: those that forget many calls or write
-a table. They get a producer with a long timeout.
+**Extended timeout.** `TransactionPacer` keeps transactions small enough for their timeout. Those that expire many calls
+or write a table cannot be split, and get a producer with an extended timeout.
 """
 
 import re
@@ -64,25 +56,21 @@ log = Log()
 
 _POLL_EVERY: Final = 2_000
 _MAX_RECORDS: Final = 40_000
-"""With this many records a transaction is full and should be committed."""
 _LONG_RECORDS: Final = 200_000
-"""The limit of a long transaction. It is only needed after a long pause, when many calls are forgotten at once."""
+"""Larger transactions get the extended timeout. They occur when many calls expire at once after a long idle period."""
 _LONGEST_MS: Final = 900_000
-"""The longest transaction that a cluster allows by default."""
+"""Kafka's default for transaction.max.timeout.ms."""
 _KEPT_MAX_RECORDS: Final = 2_000
 _KEPT_MAX_BYTES: Final = 1 << 20
-"""The limit for a transaction that is kept until its commit. A larger record is handed over at once."""
 _LEAST_PATIENCE_S: Final = 10.0
 _OVERDUE_S: Final = 3.0
-"""A call of librdkafka may exceed its time limit by this much."""
+"""How far a librdkafka call may exceed its timeout before it counts as hung."""
 _NO_PROGRESS_S: Final = 60.0
-"""Under a quota, a long transaction fails if the cluster accepts none of its records for this time."""
+"""A throttled transaction fails if none of its records is acknowledged for this long."""
 _CONNECT_S: Final = 1.0
 _CHECK_AGAIN_S: Final = 1.0
-"""After this time the offsets are sent again, to check who has the partitions."""
 _ABORT_S: Final = 1.0
-"""The time for an abort by the old producer. It usually takes milliseconds. If it fails, the new producer ends the
-transaction."""
+"""An abort usually takes milliseconds. If it times out, the replacement producer ends the transaction."""
 
 _FENCED_CODES: Final = frozenset(
     {
@@ -104,11 +92,10 @@ _NEEDS: Final = {
     KafkaError.TOPIC_AUTHORIZATION_FAILED: "WRITE on the topic decisions or epoch-table",
     KafkaError.GROUP_AUTHORIZATION_FAILED: "READ on the processors' group",
 }
-"""The ACLs that a transaction needs, by Kafka's error."""
 
 
 def patience_s(transaction_timeout_ms: int) -> float:
-    """How long to wait for one answer about a transaction. After that the cluster may have ended it."""
+    """Return the timeout for one transactional API call. After that, the broker may have aborted the transaction."""
     return max(_LEAST_PATIENCE_S, transaction_timeout_ms / 1000)
 
 
@@ -117,22 +104,18 @@ class TransactionAbortedError(Exception):
 
 
 class ConnectionWatch:
-    """A logger for one producer. It passes lines on, and notes if a request may have no answer.
+    """A producer's logger, which forwards each line and detects requests that may still be in flight.
 
-    While librdkafka can repeat the requests, it reports a lost connection only in its log. It gives the line within
-    poll(), before it repeats the requests. An unknown line counts as a lost connection, because a needless new producer
-    costs little.
+    As long as librdkafka can retry, it reports a lost connection only in its log, during `poll()` and before the retry.
+    An unrecognized FAIL line counts as a lost connection, because replacing a producer needlessly is cheap.
     """
 
     def __init__(self) -> None:
         self.lost: str | None = None
-        """The line about the lost connection."""
+        """Why the producer must be replaced before the next transaction, or None."""
 
     def log(self, level: int, message: str, *arguments: object) -> None:
-        """Log a line of librdkafka, and note in `lost` if a request may be lost.
-
-        A line begins with librdkafka's facility: FAIL for a lost connection, REQTMOUT for a request without an answer.
-        """
+        """Handle a line. It starts with librdkafka's facility: FAIL for a lost connection, REQTMOUT for a timeout."""
         LIBRDKAFKA_LOGGER.log(level, message, *arguments)
         said = message % arguments if arguments else message
         if said.startswith("REQTMOUT") or (said.startswith("FAIL") and _NEVER_UP.search(said) is None):
@@ -143,10 +126,9 @@ OpenProducer = Callable[[dict[str, Any]], Producer]
 
 
 class Transactions:
-    """The transactions of one transactional id. A transaction begins with its first record.
+    """Runs the transactions of one transactional id. The first record implicitly starts a transaction.
 
-    `open_producer` creates a producer from `config`, whenever a new one is needed. `topic` is a topic that it may write
-    to.
+    `open_producer` creates each new producer from `config`. `topic` is any writable topic, for metadata requests.
     """
 
     def __init__(
@@ -160,43 +142,39 @@ class Transactions:
         self._open, self._topic = open_producer, topic
         self._overseer = overseer or Overseer()
         self._is_long = False
-        """Whether the producer was created for a long transaction."""
+        """Whether the current producer has the extended transaction timeout."""
         self._is_for_quota = False
-        """Whether a quota is the reason for that."""
         self._usual_ms, self._longest_ms = transaction_timeout_ms, _LONGEST_MS
         self.pace = Pace(transaction_timeout_ms / 1000)
         self.throttle_listeners: list[Callable[[float], None]] = [self.pace.throttled]
-        """They get each throttle time that a broker names. None of them may refer to this object."""
+        """Called with each throttle time in seconds. They must not reference this object (see `_create_producer`)."""
         self.stopping: Callable[[], bool] = _never
-        """Called while a long transaction waits for its quota. If it returns True, the wait ends."""
-        # The connections of this producer stay open, because an answer may take longer than that under a quota.
+        """Polled during a throttled flush. True cancels the wait."""
+        # Do not close idle connections: a throttled response may take longer than the idle limit.
         self._config = {name: value for name, value in config.items() if name != "connections.max.idle.ms"}
         self._silence_s = (int(config.get("connections.max.idle.ms", 0)) or IDLE_MS) / 1000
-        """After this time without a transaction a new producer begins."""
         self._timeout_s = patience_s(transaction_timeout_ms)
         self._late_s = _request_timeout_s(config, transaction_timeout_ms) / 2
-        """After this time a request of the transaction may have been sent twice."""
+        """If a transaction takes longer, librdkafka may have resent one of its requests."""
         self._renew()
         self._deadline: float | None = None
         self._is_begun = False
         """Whether the cluster may know of the transaction."""
         self._begun_at = self._ended_at = time.monotonic()
         self._offsets_sent_at: float | None = None
-        """When `begin_with` sent the offsets of this transaction."""
+        """When `begin_with_offsets` sent this transaction's offsets."""
         self._kept: list[tuple[str, int, bytes, bytes | None, bytes]] = []
         """(topic, partition, key, value, snapshot) of records that were not handed to the producer yet."""
         self._handed_over = 0
         self.place: Callable[[], tuple[list[TopicPartition], Any]] | None = None
-        """Returns the current offsets of the inputs, and the membership in the group."""
+        """Set by the worker. Returns the current input offsets and the consumer group metadata."""
         self._written_to: set[int] = set()
         self._largest = 0, "", 0
         """(size, topic, partition) of the largest record of the transaction."""
         self.left_in: set[int] = set()
-        """Partitions with writes in the last transaction. After an abort the log may contain a part of them."""
+        """The partitions that the previous transaction wrote to. Some writes may be visible even after an abort."""
         self.records = 0
-        """The number of records in the transaction."""
         self.bytes = 0
-        """The size of their keys and values."""
 
     @property
     def is_full(self) -> bool:
@@ -205,16 +183,15 @@ class Transactions:
 
     @property
     def room_bytes(self) -> int:
-        """How much more the transaction may get."""
         return self.pace.limit_bytes - self.bytes
 
     @property
     def is_short(self) -> bool:
-        """Whether all records are still kept, and there is room for more without a thought for a quota."""
+        """Whether the transaction is still fully buffered, has room, and is not throttled."""
         return not self._is_begun and not self._is_long and not self.is_full and self.pace.rate is None
 
     def hurry(self, within_s: float | None) -> None:
-        """From now on all requests together may take at most this time. None removes the limit."""
+        """Limit the total time of all further requests. None removes the limit."""
         self._deadline = None if within_s is None else time.monotonic() + within_s
 
     def _patience_s(self) -> float:
@@ -223,9 +200,9 @@ class Transactions:
         return max(0.1, min(self._timeout_s, self._deadline - time.monotonic()))
 
     def start(self) -> None:
-        """Take over the transactional id. This ends the open transaction of a dead process and fences a living one.
+        """Take over the transactional id, which fences its previous producer and ends any open transaction.
 
-        Raises ClusterError if the cluster does not answer in time.
+        Raises ClusterError on a timeout.
         """
         began = time.monotonic()
         try:
@@ -238,10 +215,10 @@ class Transactions:
         self._note_late(began)
 
     def _get_connected(self) -> None:
-        """Send two small requests, so that librdkafka has a lasting connection to a broker.
+        """Send two metadata requests, so that librdkafka has a persistent broker connection.
 
-        Without it, librdkafka looks for the coordinator just after closing its first connection. Then half of all
-        starts wait 500 ms for the next try.
+        Otherwise it looks up the coordinator just after closing its bootstrap connection, and half of all startups wait
+        500 ms for a retry.
         """
         if self._topic is not None:
             with suppress(KafkaException):  # init_transactions reports the error
@@ -251,16 +228,16 @@ class Transactions:
     def _renew(self) -> None:
         self._connections = ConnectionWatch()
         longer = {"transaction.timeout.ms": self._longest_ms} if self._is_long else {}
-        # The producer must not refer to this object. It would then end in a garbage collection, in any thread.
+        # Avoid a reference cycle with the producer, or the garbage collector would destroy it in an arbitrary thread.
         throttled = partial(_throttled, self.throttle_listeners)
         self._producer = self._open({**self._config, **longer, "logger": self._connections, "throttle_cb": throttled})
 
     def _take_over(self, why: str) -> None:
-        """Let a new producer take over the transactional id. This fences late requests of the old one."""
+        """Switch to a new producer, which fences the old one's delayed requests."""
         log.info("a new producer takes over the transactional id", why=why)
         old = [self._producer]
         self._renew()
-        # A producer waits for its threads when it ends, so let another thread do that.
+        # A producer's destructor joins its threads, so drop the last reference in the background.
         threading.Thread(target=old.clear, name="old producer", daemon=True).start()
         self.start()
 
@@ -273,7 +250,7 @@ class Transactions:
             self._take_over(f"no transaction for {silent_s:.0f} s")
 
     def _poll(self) -> None:
-        """Take the producer's reports. Raises AccessError if the producer has failed because an ACL is missing."""
+        """Serve the producer's callbacks. Raises AccessError if it has failed because of a missing ACL."""
         try:
             self._producer.poll(0)
         except KafkaException as error:
@@ -287,16 +264,15 @@ class Transactions:
             self._connections.lost = self._connections.lost or f"a request may have been sent twice in {took_s:.1f} s"
 
     def _make_long(self) -> None:
-        """Abort the transaction, so that its records can be written again with a longer timeout.
+        """Abort and raise TransactionAbortedError, so that the caller retries with the extended timeout.
 
-        Raises TransactionAbortedError. The usual timeout is short, because the transaction of a dead process blocks all
-        readers.
+        The normal timeout is short because a dead process's open transaction blocks all readers.
         """
         self._lengthen(self.abort)
         raise TransactionAbortedError(f"more than {_LONG_RECORDS:,} records: it is given more time")
 
     def _lengthen(self, take_over: Callable[[], None]) -> None:
-        """Let `take_over` begin a producer with the longest timeout that the cluster allows."""
+        """Switch to a producer with the extended timeout, reducing it until the cluster accepts it."""
         self._is_long = True
         while True:
             try:
@@ -375,20 +351,22 @@ class Transactions:
                 self._producer.poll(0.1)
 
     def begin_with(self, offsets: list[TopicPartition], group: Any) -> None:
-        """Take step 1 of a short transaction now. Raises the errors of `commit`.
+        """Send the offsets (step 1) ahead of the commit. Raises the errors of `commit`.
 
-        Each partition that the transaction writes to must have one of these offsets.
+        `offsets` must cover every partition that the transaction will write to.
         """
         self._begin()
         self._offsets_sent_at = self._send_offsets(offsets, group)
         self._hand_over_kept()
 
     def commit(self, offsets: list[TopicPartition], group: Any, *, may_lag: bool = False) -> None:
-        """Commit with the offsets of the inputs and the group's generation. `may_lag`: those of `begin_with` suffice.
+        """Commit with the input offsets. With `offsets_may_lag`, any sent by `begin_with_offsets` are enough.
 
-        After a TransactionAbortedError undo and compare the partitions with the log, which may have the commit all the
-        same.
-        After a RecordTooLargeError abort first. After a FencedError or ClusterError the process must end.
+        What the caller must do on an error:
+        - TransactionAbortedError: roll back, and check the partitions against the log, which may have the commit
+          anyway.
+        - RecordTooLargeError: call `abort` first.
+        - FencedError, ClusterError: exit the process.
         """
         if not self._is_begun:
             self._begin()
@@ -408,11 +386,11 @@ class Transactions:
         self._note_late(self._begun_at)
         if self._is_long and (self._is_for_quota or self.records > _LONG_RECORDS):
             self._is_long = self._is_for_quota = False
-            self._connections.lost = "the long transaction is over"  # so the next one is another producer's
+            # Force a new producer with the normal timeout.
+            self._connections.lost = "the long transaction is over"
         self._ended()
 
     def _deliver(self) -> None:
-        """Wait for the records of a long transaction, as long as the cluster accepts some of them."""
         left, since_s = self.records, time.monotonic()
         while left and self._deadline is None and not self.stopping() and time.monotonic() - since_s < _NO_PROGRESS_S:
             try:
@@ -424,7 +402,7 @@ class Transactions:
                 left, since_s = now_left, time.monotonic()
 
     def _send_offsets(self, offsets: list[TopicPartition], group: Any) -> float:
-        """Send the offsets. Returns when this began, in monotonic seconds."""
+        """Send the offsets, and return the monotonic time at which the request started."""
         began = time.monotonic()
         try:
             with self._bounded("send offsets"):
@@ -450,12 +428,13 @@ class Transactions:
 
     def _failed(self, step: str, raised: KafkaException) -> NoReturn:
         """Abort after any error, because only the log shows whether the transaction was committed."""
-        # If the abort meets a fatal error, confluent-kafka 2.16 never frees `raised`. Its traceback holds the worker.
+        # Drop the traceback, which references the worker: confluent-kafka 2.16 leaks the exception if the abort is
+        # fatal.
         error: KafkaError = raised.with_traceback(None).args[0]
         if error.code() in _FENCED_CODES:
             self._ended()  # another process may have the id, so abort nothing
             raise self._leave(step, error)
-        # A smaller record was refused because the topic's limit has just fallen. Deciding again may help then.
+        # If no record exceeds batch.size, the topic's size limit was just lowered, and a retry may succeed.
         if error.code() in _TOO_LARGE and self._largest[0] > int(self._config.get("batch.size", 0)):
             raise RecordTooLargeError(*self._largest)
         is_final = error.code() in _NEEDS or compression_advice(error)
@@ -472,9 +451,9 @@ class Transactions:
         raise then or TransactionAbortedError(f"{step}: {why}")
 
     def abort(self) -> None:
-        """Abort the transaction and drop the kept records. A new producer takes over the transactional id.
+        """Drop the buffered records. If a transaction is open, abort it and replace the producer.
 
-        Raises FencedError or ClusterError if that is not possible.
+        Raises FencedError or ClusterError if that fails.
         """
         begun = self._is_begun
         self._ended()
@@ -482,15 +461,14 @@ class Transactions:
             return
         self._poll()
         if self._connections.lost is None:
-            # This is faster than an abort by the new producer, which must wait half a second while a transaction is
-            # open.
+            # Faster than leaving it to the new producer, which waits half a second if a transaction is open.
             error = self._abort(_ABORT_S)
             if error is not None and error.code() in _FENCED_CODES:
                 raise self._leave("abort", error)
         self._take_over("a transaction was aborted")
 
     def leave(self) -> None:
-        """Abort the transaction and write no more. If that fails, the next start with this id aborts it."""
+        """Abort the open transaction at shutdown. If that fails, the next producer with this id aborts it."""
         begun = self._is_begun
         self._ended()
         if begun:
@@ -534,7 +512,7 @@ def _throttled(listeners: list[Callable[[float], None]], event: ThrottleEvent) -
 
 
 def _request_timeout_s(config: dict[str, Any], transaction_timeout_ms: int) -> float:
-    """After this time librdkafka repeats a request without an answer. The default is the transaction timeout."""
+    """Return how long librdkafka waits for a response before it retries."""
     return float(config.get("socket.timeout.ms", transaction_timeout_ms)) / 1000
 
 

@@ -1,2 +1,6 @@
-"""The processes of the processor: the worker of a slot, its start, its metrics, and the parent that restarts
-workers."""
+"""The processes behind `epochfence run` on Kafka.
+
+The parent checks the cluster (preflight.py) and keeps one worker running per *slot*, a fixed member name in the
+consumer group (supervisor.py). Each worker restores its partitions (assignment.py), decides their events (worker.py),
+and serves health and metrics (status_server.py).
+"""

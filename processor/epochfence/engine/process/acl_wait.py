@@ -1,10 +1,9 @@
-"""Waits for missing ACLs: if a worker loses an ACL, it pauses until the ACL is back.
+"""Runs a worker, and suspends it while one of its Kafka ACLs is missing.
 
-1. Every LOOK_EVERY_S a thread checks the ACLs on topics. `/ready` reports a missing one at once. A missing ACL to
-   the group or the transactional ids shows at the next commit.
-2. The worker stops. It commits if its ACLs allow that, and gives up its partitions.
-3. When the ACLs are back, a new worker begins with new clients, because librdkafka's old ones may not look again for
-   minutes.
+1. A thread polls the topic ACLs, and `/ready` reports a missing one. A missing ACL on the group or the transactional id
+   surfaces at the next commit.
+2. The worker commits if it still can, releases its partitions and stops.
+3. Once the ACLs are back, a new worker starts with new clients, because the old ones may not retry for minutes.
 """
 
 import gc
@@ -42,10 +41,9 @@ def work(
     has_worked: bool,
     tell: Callable[[Duty], None] | None = None,
 ) -> None:
-    """Run a worker until it must stop. `has_worked` says that this slot has worked before in another process. For
-    `tell` see Worker.
+    """Run a Worker until stopped. `is_restart` means that the supervisor has started this slot before.
 
-    Raises AccessError if it lacks an ACL and has never worked, and the errors of Worker.run.
+    Raises AccessError if an ACL is missing on the first start, and the other errors of `Worker.run`.
     """
     health = metrics.health
     asked = health.turning(stopping)
@@ -55,7 +53,8 @@ def work(
                 leaving = lambda: stopping() or bool(watch.missing)  # noqa: E731
                 Worker(settings, bootstrap, slot, announce, leaving, metrics, tell).run()
             except Stopped:
-                pass  # it has not begun
+                # Stopped during startup.
+                pass
             except AccessError as error:
                 if not has_worked and not health.has_decided:
                     raise
@@ -65,7 +64,8 @@ def work(
                     raise
             if asked():
                 return
-            gc.collect()  # a worker refers to itself, so only this frees its tables and closes its clients
+            # A worker has reference cycles, so only a collection frees its tables and closes its clients.
+            gc.collect()
             log.warning("waiting for a right", slot=slot, why=health.lacking)
             try_again_s = time.monotonic() + _TRY_AGAIN_S
             while (watch.missing or time.monotonic() < try_again_s) and not asked():
@@ -73,11 +73,11 @@ def work(
 
 
 class _RightsWatch:
-    """Checks the ACLs in a thread and reports them at /ready. A context manager."""
+    """A context manager that polls the ACLs in a thread and reports missing ones at /ready."""
 
     def __init__(self, settings: Settings, bootstrap: str, health: Health) -> None:
         self.missing = ""
-        """The missing ACLs at the last check, in words."""
+        """A description of the missing ACLs, or ""."""
         self._settings, self._health = settings, health
         self._admin = lasting_admin(admin_config(settings, bootstrap))
         self._over = threading.Event()

@@ -1,7 +1,11 @@
-"""Handles assigned partitions: wait for pending offsets, recover each partition, complete its table.
+"""Creates the tasks for a worker's partitions after a rebalance or an aborted transaction.
 
-A task from before the rebalance is *kept* if both outputs still end with its last commit. A worker with kept tasks
-restores its other partitions, the *gained* ones, after the rebalance, and decides the kept ones in between.
+Restoring a partition means waiting for the previous owner's pending offsets, running recovery, and bringing
+`epoch-table` up to date. A task from before the rebalance is *reused* instead if both output topics (`decisions` and
+`epoch-table`) still end with its last commit.
+
+If any task is reused, the remaining (*gained*) partitions are restored after the rebalance, interleaved with
+processing, so that the reused ones do not stall.
 """
 
 import ctypes
@@ -48,22 +52,21 @@ _COMMITTED_TIMEOUT_S = 10.0
 _SERVE_EVERY_S = 0.01
 _METADATA_SPREADS_S = 2.0
 _FINISH_S = 5.0
-"""After an abort a restore continues for this time even if the worker must stop. Otherwise a table would stay
-behind."""
+"""How long a restore after an abort ignores a stop request, so that it can bring the table up to date."""
 REWRITE_MAX_RECORDS = 40_000
 REWRITE_MAX_BYTES = 64 << 20
-"""More than a table lacks after a crash (TABLE_MAX_BEHIND), so one transaction completes it."""
+"""Both limits exceed a table's lag after a crash (TABLE_MAX_LAG), so that catching up takes one transaction."""
 _THROTTLED_REWRITE_S = 30.0
-"""Under a quota, a transaction that completes a table has the bytes of so much time."""
+"""A throttled table write may use this many seconds' worth of the quota per transaction."""
 
 
 class GroupPlace(NamedTuple):
     """The group's committed offsets in one partition."""
 
     offsets: tuple[int, ...]
-    """The offset of each input, in their order."""
+    """In INPUT_TOPICS order."""
     named_seq: int | None
-    """The seq of the checkpoint before them. None if an old version committed them."""
+    """The seq of the preceding checkpoint, from the offset metadata. Legacy releases did not record it."""
 
 
 class Assignment(NamedTuple):
@@ -76,7 +79,7 @@ class Assignment(NamedTuple):
 
 
 class _Loading(NamedTuple):
-    """A gained partition that is being read, and the high watermarks of its outputs before that began."""
+    """A gained partition being restored, with its output topics' high watermarks at the start."""
 
     number: int
     ends: dict[tuple[str, int], int]
@@ -100,18 +103,18 @@ def ends_with_last_commit(
             return row is None and table_seq == 0
         return row.value is not None and outputs.checkpoint(row.value).seq == table_seq
     except DecodeError:
-        return False  # the restore explains it
+        # The full restore will report the error.
+        return False
 
 
 def group_offsets(facts: TopicFacts, task: PartitionTask) -> list[TopicPartition]:
-    """The offsets that a transaction commits for the group. Their metadata names the last checkpoint."""
+    """Build the input offsets to commit, with the last committed checkpoint as their metadata."""
     last = str(task.committed_head)
     pairs = zip(facts.input_topics, task.next_offsets, strict=True)
     return [TopicPartition(topic, task.number, offset, last) for topic, offset in pairs]
 
 
 def group_place(facts: TopicFacts, number: int, committed: Iterable[TopicPartition]) -> GroupPlace:
-    """The group's place in partition `number`, from the answer of the cluster."""
     of_topic = {place.topic: place for place in committed if place.partition == number}
     places = [of_topic[topic] for topic in facts.input_topics if topic in of_topic]
     offsets = {place.topic: max(place.offset, 0) for place in places}
@@ -120,7 +123,7 @@ def group_place(facts: TopicFacts, number: int, committed: Iterable[TopicPartiti
 
 
 class Restorer:
-    """Creates the tasks of assigned partitions. `stored_table` gives the store of a partition, or None."""
+    """Creates the tasks of assigned partitions. `open_store` returns a partition's disk store, or None."""
 
     def __init__(
         self,
@@ -156,12 +159,12 @@ class Restorer:
         self._loading: _Loading | None = None
 
     def restore(self, assigned: list[TopicPartition], earlier: dict[int, PartitionTask]) -> Assignment:
-        """Keep tasks of `earlier`, which is emptied, or else restore all partitions.
+        """Reuse what it can of `previous_tasks`, which is emptied. If nothing is reusable, restore all partitions now.
+
+        The group's offsets must be read before the log. That read blocks on a dead worker's open transaction, which
+        could otherwise commit unnoticed.
 
         Raises LogError, ClusterError, FencedError, UsageError or Stopped.
-
-        It first reads the group's offsets. There a read_committed consumer waits for the open transaction of a dead
-        process. Then it reads the log. In the other order that transaction could commit unnoticed.
         """
         self._refuse_other_members(assigned)
         numbers = owned_partitions(self._facts, assigned)
@@ -182,7 +185,7 @@ class Restorer:
         return Assignment(tasks, set(), [])
 
     def _unchanged(self, tasks: dict[int, PartitionTask]) -> dict[int, PartitionTask]:
-        """The tasks whose partitions nobody else has written to."""
+        """Return the tasks whose partitions no other worker has written to."""
         if not tasks:
             return {}
         places = self._wait_for_group_offsets(list(tasks))
@@ -201,7 +204,7 @@ class Restorer:
         return [last_records(self._admin, self._reader_config, topic, numbers, stop) for topic in self._output_topics]
 
     def _can_go_on_loading(self, numbers: list[int]) -> bool:
-        """Whether the restore that this rebalance has interrupted is still wanted, and still reads the newest state."""
+        """Whether the partition whose restore this rebalance interrupted is still assigned and unchanged."""
         if self._loading is None or not self._loading.ends or self._loading.number not in numbers:
             return False
         number, ends = self._loading
@@ -209,17 +212,18 @@ class Restorer:
         return high_watermarks(self._admin, self._output_topics, [number]) == ends
 
     def parking_offsets(self, gained: list[int]) -> list[TopicPartition]:
-        """Where the consumer waits in the inputs of gained partitions until they have a task: at their ends.
+        """Return the end offsets of the gained partitions' inputs, where the consumer idles until they are restored.
 
-        These are real offsets, because librdkafka resolves a logical one in the background, which races with a seek.
+        OFFSET_END would not do, because librdkafka resolves it in the background, which races with the later seek.
         """
         ends = high_watermarks(self._admin, self._facts.input_topics, gained)
         return [TopicPartition(topic, number, offset) for (topic, number), offset in ends.items()]
 
     def restore_gained(self, number: int, offsets_config: dict[str, Any], serve: Callable[[], bool]) -> PartitionTask:
-        """Restore a partition, and call `serve` between the reads. It must leave no transaction open.
+        """Restore a partition, calling `serve` between reads. `serve` must leave no transaction open.
 
-        Raises the errors of `restore`; Stopped also if `serve` returns False, or a rebalance has outdated the reading.
+        Raises the errors of `restore`, including Stopped if `serve` returns False or a rebalance invalidates the
+        restore.
         """
 
         def stop() -> bool:
@@ -260,14 +264,14 @@ class Restorer:
         except TransactionAbortedError as error:
             if knew_quota or self._transactions.pace.rate is None:
                 raise ClusterError(f"could not complete the table of partition {number}: {error}") from None
-        # A new start would meet the quota in the same way. This producer knows it now.
+        # Retry now that the pacer knows the quota. A restarted process would hit it in the same way.
         return self._restore_at_start(number, self._wait_for_group_offsets([number])[number], stop)
 
     def after_abort(self, task: PartitionTask) -> PartitionTask:
-        """The task of a partition after an aborted transaction with writes to it. The task has undone them.
+        """Check a rolled-back task against the log, and return the task to continue with.
 
-        Usually the log has no part of the transaction, and the task continues. Otherwise the partition is restored.
-        This can also raise TransactionAbortedError.
+        That is usually the same task. If part of the aborted transaction is visible, the partition is restored, which
+        can raise TransactionAbortedError again.
         """
         lasts, rows = self._last_outputs([task.number], lambda: False)
         if ends_with_last_commit(task, lasts.get(task.number), rows.get(task.number), self._outputs):
@@ -277,7 +281,7 @@ class Restorer:
         return self._restore(task.number, self._wait_for_group_offsets([task.number])[task.number], self._stops)
 
     def _refuse_other_members(self, assigned: Iterable[TopicPartition]) -> None:
-        """Without added partitions, a split of the four inputs shows that a member is no processor."""
+        """Raise UsageError if a partition's inputs are split between members, unless partitions were added."""
         topics_of: dict[int, set[str]] = {}
         for partition in assigned:
             topics_of.setdefault(partition.partition, set()).add(partition.topic)
@@ -289,7 +293,7 @@ class Restorer:
                 )
 
     def _has_extra_partitions(self) -> bool:
-        """The group's leader may have heard of new partitions before the broker that answers here."""
+        """Check twice, because the group leader may have seen new partitions before the broker queried here."""
         if extra_partitions(self._admin, self._facts):
             return True
         time.sleep(_METADATA_SPREADS_S)
@@ -356,14 +360,14 @@ class Restorer:
             log.info("restoring", partition=number, topic=topic, offsets_read=done, of=total)
 
     def _complete_table(self, task: PartitionTask, rewrite: TableRewrite) -> None:
-        """Write the result of the repeated fold to `epoch-table`. A refusal raises TransactionAbortedError."""
+        """Write the replayed state to `epoch-table`. Raises TransactionAbortedError if the cluster rejects it."""
         number = task.number
         log.info("completing the table", partition=number, records=len(rewrite.records), seq=task.seq)
         try:
             for transaction in table_transactions(rewrite, self._rewrite_max_bytes):
                 for key, value in transaction:
                     self._sink.table(number, key, value)
-                # The group's offsets are part of it, so that a process that has lost the partition is fenced here.
+                # Include the group's offsets, so that a worker that has lost the partition is fenced.
                 self._transactions.commit(group_offsets(self._facts, task), self._consumer.consumer_group_metadata())
         except RecordTooLargeError as error:
             raise UsageError(str(error)) from None
@@ -374,7 +378,7 @@ class Restorer:
 
 
 def _return_freed_memory() -> None:
-    """glibc keeps the memory of the records that librdkafka has read ahead. After a large table that is 100 MB."""
+    """Return librdkafka's freed prefetch buffers to the OS. After a large table, glibc would hold on to 100 MB."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
     if trim is not None:
         trim(0)
@@ -383,11 +387,9 @@ def _return_freed_memory() -> None:
 def table_transactions(
     rewrite: TableRewrite, max_bytes: Callable[[], int] = lambda: REWRITE_MAX_BYTES
 ) -> Iterator[list[Change]]:
-    """The (key, value) pairs that complete a table, in transactions of limited size.
+    """Split a table rewrite into batches of rows, one per transaction.
 
-    1. The first pair deletes the checkpoint. If the process crashes in between, the next start builds the table again.
-    2. The records follow.
-    3. The last pair is the new checkpoint.
+    The first row deletes the checkpoint and the last writes the new one, so a crash in between forces a rebuild.
     """
     checkpoint = None if rewrite.checkpoint is None else encode_checkpoint(rewrite.checkpoint)
     batch: list[Change] = [(CHECKPOINT_KEY, None)]

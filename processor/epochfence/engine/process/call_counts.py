@@ -1,10 +1,11 @@
-"""Counts the calls of a partition by their state.
+"""Counts a partition's calls by state, for the Prometheus gauges.
 
-It only gets committed changes, so an abort needs no undo. After a restore it counts the restored table. It looks at
-each changed record once, and never walks over the whole table.
+The counts start from the restored table and are updated incrementally with committed changes, so an abort needs no
+rollback. A *standing* call is one whose unwanted side effect may still exist. A *clean-up* is the undo of such an
+effect after its call has committed.
 
-A record does not show whether the last try of a clean-up still runs or has failed. So a clean-up that began while this
-worker counted needs an operator only from its ESCALATE on. One from before a restore counts as failed.
+A record does not show whether a clean-up's last attempt is still running or has failed. So it counts as needing an
+operator only after its ESCALATE decision, or if it was already in that epoch when the partition was restored.
 """
 
 from collections import Counter
@@ -19,11 +20,11 @@ from epochfence.protocol.vocabulary import Status
 from epochfence.stories import State, state_of_record
 
 TOOLS: Final = 50
-"""At most this many tools are counted by name, because senders choose the names."""
+"""Limits label cardinality, because senders choose the tool names."""
 
 
 class CallCounts:
-    """The counts of one partition. The worker's thread owns them."""
+    """The counts of one partition. Not thread-safe."""
 
     def __init__(self, records: Iterable[CallRecord]) -> None:
         self._open: dict[str, int] = {}
@@ -31,17 +32,16 @@ class CallCounts:
         self._unsettled: set[str] = set()
         self._escalated: set[str] = set()
         self._may_stand: dict[str, str] = {}
-        """The tool of each call whose effect may still exist."""
         self._for_a_person: set[str] = set()
-        """The calls of `_may_stand` that need an operator. The others are being undone."""
+        """The standing calls that need an operator. The others are being undone."""
         self._failed_epochs: dict[str, int] = {}
-        """The newest epoch of an open call in which its undo may have failed for good."""
+        """By call_id, the newest epoch in which the undo may have failed permanently."""
         self._tools: set[str] = set()
-        """All tools that ever had such a call. They are reported as 0, so that an alert can end."""
+        """Tools that ever had a standing call. They keep being reported, as 0, so that alerts resolve."""
         self._observe(records, True)
 
     def committed(self, ended: TableChanges, escalated: Iterable[tuple[str, int]] = ()) -> None:
-        """Take over the changes of a committed transaction, and the (call_id, epoch) of its ESCALATE decisions."""
+        """Apply a committed transaction. `escalated` has the (call_id, epoch) of its ESCALATE decisions."""
         self._failed_epochs.update(escalated)
         self._observe(ended.changed.values(), False)
         for call_id in ended.forgotten:
@@ -86,12 +86,12 @@ class CallCounts:
 
     @property
     def open(self) -> int:
-        """Calls that wait for an answer: INFLIGHT, COMPENSATING, or with a clean-up in flight."""
+        """Calls that are INFLIGHT or COMPENSATING, or have a clean-up in flight."""
         return len(self._open)
 
     @property
     def unsettled(self) -> int:
-        """Calls with an effect that belongs to no commit and is not undone."""
+        """Calls with an orphaned effect (one from an attempt that was not accepted) that is not undone yet."""
         return len(self._unsettled)
 
     @property
@@ -100,19 +100,17 @@ class CallCounts:
         return len(self._escalated)
 
     def may_stand(self) -> Counter[str]:
-        """Calls whose effect may still exist, by tool. This walks over these calls."""
         counted = Counter(dict.fromkeys(self._tools, 0))
         counted.update(self._may_stand.values())
         return counted
 
     def needing_a_person(self) -> Counter[str]:
-        """The number of calls that need an operator, by tool. Calls that are being undone do not count."""
         counted = Counter(dict.fromkeys(self._tools, 0))
         counted.update(self._may_stand[call_id] for call_id in self._for_a_person)
         return counted
 
     def oldest_open_since_ms(self) -> int | None:
-        """When the oldest open epoch began (broker time), or None. This walks over the open calls."""
+        """Return the broker time at which the oldest open epoch started, or None. Scans all open calls."""
         return min(self._open.values(), default=None)
 
 

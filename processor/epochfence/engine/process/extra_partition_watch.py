@@ -1,4 +1,7 @@
-"""Reports records beyond the pinned partition count in the log and the metrics. The owner of partition 0 does it."""
+"""Logs and counts stray records: those in partitions that were added after the log's partition count was pinned.
+
+No processor reads these partitions. Only the worker that owns partition 0 checks, to avoid duplicate reports.
+"""
 
 import threading
 from collections import Counter
@@ -18,7 +21,7 @@ _LOOK_EVERY_S = 5.0
 
 
 class StrayWatch(threading.Thread):
-    """A thread of its own, because a slow answer must not hold up the decisions."""
+    """Polls in its own thread, so that a slow broker does not delay decisions."""
 
     def __init__(self, admin: AdminClient, facts: TopicFacts, metrics: Metrics) -> None:
         super().__init__(name="stray records", daemon=True)
@@ -30,13 +33,11 @@ class StrayWatch(threading.Thread):
         self._over = threading.Event()
 
     def run(self) -> None:
-        """Look until `stop`."""
         while not self._over.wait(_LOOK_EVERY_S):
             with suppress(EpochfenceError, KafkaException):  # the worker logs an outage
                 self._look()
 
     def stop(self) -> None:
-        """End after the present look."""
         self._over.set()
 
     def _look(self) -> None:

@@ -1,10 +1,10 @@
-"""The health of a worker, for `/live` and `/ready`.
+"""Tracks a worker's health for the `/live` and `/ready` probes.
 
-*Live* means: its loop or a restore goes on, and its transactions end in commits. A healthy worker never takes longer
-than `stuck_after_s` for one step. *Ready* means: it has its partitions (perhaps none), all are restored, none is
-halted, and the last transaction was committed.
+- Live: the main loop or a restore is making progress, and transactions are not aborting persistently.
+- Ready: the worker is live and has its assignment (possibly empty), all partitions are restored, none is halted by an
+  error, and the last transaction committed.
 
-The worker's thread reports, and the server's threads read.
+The worker's thread calls the `on_*` methods, and the HTTP server's threads read the state.
 """
 
 import threading
@@ -19,23 +19,20 @@ from epochfence.settings import Settings
 log = Log()
 
 _LONGEST_COMMIT_S = 120
-"""The longest commit takes this time more than three transaction timeouts."""
+"""The slowest commit takes three transaction timeouts plus this margin."""
 HOPELESS_S = 60.0
-"""After aborts for this time without a commit the worker is not live."""
 _IN_A_ROW_S = 30.0
-"""An abort without any later transaction stops counting after this time."""
+"""An abort stops counting after this long, even if no commit follows."""
 
 
 class HealthStatus(NamedTuple):
-    """An answer: whether all is well, and the reasons as JSON data."""
+    """A probe's outcome and JSON response body."""
 
     good: bool
     body: dict[str, object]
 
 
 class Health:
-    """The health of one worker."""
-
     def __init__(self, slot: str, settings: Settings) -> None:
         self._slot = slot
         self._stuck_after_s = _LONGEST_COMMIT_S + 3 * settings.transaction_timeout_ms / 1000
@@ -46,18 +43,15 @@ class Health:
         self._restored: set[int] = set()
         self._halted: dict[int, str] = {}
         self.lacking = ""
-        """The missing right in words, or empty."""
+        """A description of the missing ACLs, or ""."""
         self.has_decided = False
-        """Whether the worker was ever ready."""
         self._aborts: tuple[float, float, str] | None = None
-        """The aborts since the last commit: monotonic seconds of the first and the last one, and the last reason."""
+        """(first time, last time, last reason) of the aborts since the last commit. Times are monotonic."""
         self._throttled_at_s: dict[str, float] = {}
         """When a broker last throttled the `producer` or the `consumer`."""
 
-    # ---- reports of the worker ------------------------------------------------------------------------------------
-
     def turning(self, stopping: Callable[[], bool]) -> Callable[[], bool]:
-        """Wrap `stopping`. Each round and each restore calls it often, so each call is a sign of life."""
+        """Wrap `should_stop` to record a heartbeat. Both the main loop and restores call it frequently."""
 
         def asked() -> bool:
             self._turned_at = now_s()  # a single float needs no lock
@@ -66,82 +60,69 @@ class Health:
         return asked
 
     def assigned(self, numbers: list[int]) -> None:
-        """The worker has these partitions now. None is restored yet."""
         with self._lock:
             self._partitions, self._restored, self._halted = list(numbers), set(), {}
             self._waiting_for = "partitions are restored"
 
     def doubts(self, numbers: Iterable[int]) -> None:
-        """These partitions are compared with the log again."""
+        """Mark partitions as not restored until they are checked against the log after an abort."""
         with self._lock:
             self._restored -= set(numbers)
 
     def restored(self, number: int) -> None:
-        """The partition is restored."""
         with self._lock:
             self._restored.add(number)
 
     def decides(self) -> None:
-        """All partitions are restored, and the worker begins to decide."""
         with self._lock:
             self._waiting_for, self.lacking, self.has_decided = None, "", True
 
     def lacks(self, right: str) -> None:
-        """The worker lacks this right. An empty text means that it lacks none."""
         with self._lock:
             self.lacking = right
 
     def gone(self) -> None:
-        """The worker has no partitions until the next assignment."""
         with self._lock:
             self._partitions, self._restored, self._halted = [], set(), {}
             self._waiting_for = "the group assigns partitions to it"
 
     def halted(self, number: int, why: str) -> None:
-        """The partition was halted."""
         with self._lock:
             self._halted[number] = why
 
     def aborted(self, why: str) -> None:
-        """A transaction was aborted."""
         before = self._recent_aborts()
         self._aborts = now_s() if before is None else before[0], now_s(), why
 
     def throttled(self, client: str, seconds: float) -> None:
-        """A broker has named a throttle time. The log gets the first one after a quiet time."""
+        """Record a broker throttle, and warn if the client was not already throttled."""
         if client not in self.throttled_clients:
             advice = f"decisions come later. Ask for a higher {client}_byte_rate"
             log.warning(f"a quota of the cluster throttles the {client}: {advice}", throttle_ms=round(seconds * 1000))
         self._throttled_at_s = {**self._throttled_at_s, client: now_s()}
 
     def committed(self) -> None:
-        """A transaction is committed."""
         self._aborts = None
 
     def _recent_aborts(self) -> tuple[float, float, str] | None:
         aborts = self._aborts
         return None if aborts is None or now_s() - aborts[1] > _IN_A_ROW_S else aborts
 
-    # ---- answers for the server -----------------------------------------------------------------------------------
-
     @property
     def since_turn_s(self) -> float:
-        """Seconds since the last sign of life."""
         return now_s() - self._turned_at
 
     @property
     def throttled_clients(self) -> list[str]:
-        """The clients that a quota holds up at present."""
         return sorted(client for client, at_s in self._throttled_at_s.items() if now_s() - at_s < THROTTLED_FOR_S)
 
     @property
     def halted_partitions(self) -> dict[int, bool]:
-        """For each of its partitions, whether it is halted."""
         with self._lock:
             return {number: number in self._halted for number in sorted(self._partitions)}
 
     def amiss(self) -> str | None:
-        """Why the worker is not live, or None. If it is not, the process ends and its parent starts it again."""
+        """Return why the worker is not live, or None. The HangGuard polls this and exits the process on a problem."""
         aborts = self._recent_aborts()
         if self.since_turn_s > self._stuck_after_s:
             return f"its loop has stopped for {self._stuck_after_s:.0f} s"
@@ -150,7 +131,6 @@ class Health:
         return None
 
     def live(self) -> HealthStatus:
-        """Whether its loop runs and its transactions end in commits."""
         why, turned_s = self.amiss(), round(self.since_turn_s, 1)
         body: dict[str, object] = {"live": why is None, "slot": self._slot, "seconds_since_turn": turned_s}
         if why is not None:
@@ -158,7 +138,6 @@ class Health:
         return HealthStatus(why is None, body)
 
     def ready(self) -> HealthStatus:
-        """Whether all partitions are restored and decided."""
         with self._lock:
             why = [reason for reason in (self.lacking, self._waiting_for) if reason]
             left = sorted(set(self._partitions) - self._restored)

@@ -1,6 +1,7 @@
-"""The lag of an input in seconds. It comes from the times at which the input's end was seen to move.
+"""Estimates an input's lag in seconds from periodic samples of its end offset.
 
-So it needs no record, and also grows while the worker fetches nothing.
+If the end was 100 five seconds ago and offset 99 is still undecided, the lag is at least five seconds. This needs no
+record timestamps, so it keeps growing even if the worker fetches nothing.
 """
 
 from collections import deque
@@ -15,13 +16,13 @@ class _End(NamedTuple):
 
 
 class InputLag:
-    """The ends of one input that are not reached yet. `decided_to`: the offset before which everything is decided."""
+    """The sampled end offsets that the worker has not reached. `decided_to` is the first undecided offset."""
 
     def __init__(self) -> None:
         self._ends: deque[_End] = deque()
 
     def note_end(self, offset: int, decided_to: int, now_s: float) -> None:
-        """Take the last stable offset. An end that finds no room is noted later, so the age is never too high."""
+        """Record the last stable offset. A full buffer drops the sample, which can only understate the lag."""
         while self._ends and self._ends[0].offset <= decided_to:
             self._ends.popleft()
         newest = self._ends[-1].offset if self._ends else decided_to
@@ -29,5 +30,5 @@ class InputLag:
             self._ends.append(_End(offset, now_s))
 
     def age_s(self, decided_to: int, now_s: float) -> float:
-        """The time since the oldest undecided record was first seen, or 0."""
+        """Return the time since the oldest undecided record was first seen, or 0."""
         return next((now_s - end.seen_s for end in self._ends if end.offset > decided_to), 0.0)

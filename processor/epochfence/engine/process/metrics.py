@@ -1,8 +1,10 @@
-"""Counts the work of a worker, for Prometheus.
+"""A worker's Prometheus metrics.
 
-Only committed decisions count. A task counts the decisions of its open transaction and reports them with the commit. An
-abort drops them. The worker's own thread takes the gauges at the end of a round, because no other thread may walk over
-its data. It does so seldom enough to use less than a hundredth of its time.
+Counters include only committed decisions: each task reports its counts on commit and drops them on abort. Gauges are
+sampled by the worker's own thread, because its data is not thread-safe, and rarely enough to cost under 1% of its time.
+Scrapes read the last sample.
+
+A *standing* call was aborted, but its side effect may still exist.
 """
 
 import threading
@@ -29,25 +31,20 @@ from epochfence.text.printable import printable
 
 PUBLISH_EVERY_S = 0.5
 _COST_FACTOR = 100
-"""After a look the next one waits for a hundred times its duration."""
+"""The next sample waits at least this multiple of the time that the last one took."""
 _COMMIT_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 _TOOL_CHARACTERS = 100
 LAG_IS_OLD_S = 30.0
-"""An older last stable offset is not used."""
 
 Place = tuple[str, int]
-"""(topic, partition)."""
 
 
 class _Look(NamedTuple):
-    """The state of a partition at the last look."""
-
     calls: int
     open: int
     unsettled: int
     escalated: int
     may_stand: Mapping[str, int]
-    """The number of calls whose effect may still exist, by tool."""
     oldest_open_since_ms: int | None
     blocked: bool
     needing_a_person: Mapping[str, int]
@@ -55,7 +52,7 @@ class _Look(NamedTuple):
 
 
 class BlockingProducer(NamedTuple):
-    """The producer whose open transaction hides an input. An id is empty if the cluster does not name it."""
+    """A producer whose open transaction hides an input's records. Unknown ids are empty."""
 
     topic: str
     partition: int
@@ -65,7 +62,7 @@ class BlockingProducer(NamedTuple):
 
 
 class Metrics(Collector):
-    """The metrics of one worker. The worker's thread reports, and any thread may read the exposition."""
+    """The metrics of one worker. Lifecycle events are forwarded to `health`. Any thread may call `render`."""
 
     def __init__(self, health: Health) -> None:
         self.health = health
@@ -100,27 +97,26 @@ class Metrics(Collector):
         )
         ProcessCollector(registry=self._registry)
 
-    # ---- reports of the worker ------------------------------------------------------------------------------------
+    # ---- called by the worker ----------------------------------------------------------------------------------------
 
     def restoring(self, number: int, done: float) -> None:
-        """How much of the current topic was read for the restore of a partition, from 0 to 1."""
+        """Set the fraction (0 to 1) of the current topic that the partition's restore has read."""
         with self._lock:
             self._restore[number] = done
 
     def assigned(self, numbers: list[int]) -> None:
-        """These partitions will be restored. The gauges are dropped until then."""
+        """Drop the partition gauges until the new assignment is restored."""
         self.health.assigned(numbers)
         with self._lock:
             self._looks, self._decided_to = {}, {}
             self._restore = dict.fromkeys(numbers, 0.0)
 
     def restored(self, number: int) -> None:
-        """The partition is restored."""
         self.restoring(number, 1.0)
         self.health.restored(number)
 
     def arrived(self, tasks: Iterable[PartitionTask], kept: Container[int] = ()) -> None:
-        """The worker has these tasks. Those of the `kept` partitions are counted already."""
+        """Count the calls of a new assignment's tasks. The `reused` partitions keep their counts."""
         counts = {
             task.number: self._counts_of[task.number] if task.number in kept else CallCounts(task.records)
             for task in tasks
@@ -131,21 +127,18 @@ class Metrics(Collector):
         self._next_look_at = 0.0
 
     def restored_again(self, task: PartitionTask) -> None:
-        """The partition was restored after an abort, or after the rebalance that assigned it."""
+        """Recount the calls of a partition that was restored after an abort or a rebalance."""
         self._counts_of[task.number] = CallCounts(task.records)
 
     def has_partition(self, number: int) -> bool:
-        """Whether the partition is assigned to this worker."""
         with self._lock:
             return number in self._restore
 
     def gone(self) -> None:
-        """The worker has no partitions any more."""
         self.assigned([])
         self.health.gone()
 
     def committed(self, number: int, committed: CommitResult) -> None:
-        """A transaction of the partition is committed."""
         with self._lock:
             self._fell_back += committed.fell_back
             self._doubts_ended.update(committed.doubts_ended)
@@ -161,33 +154,29 @@ class Metrics(Collector):
             counts.committed(committed.ended, committed.escalated)
 
     def commit_took(self, seconds: float) -> None:
-        """A commit has succeeded after this time."""
         self._commit_seconds.observe(seconds)
 
     def aborted(self, why: str) -> None:
-        """A transaction was aborted."""
         self.health.aborted(why)
         with self._lock:
             self._aborted += 1
 
     def throttled(self, client: str, seconds: float) -> None:
-        """A broker has named a throttle time to the worker's `producer` or `consumer`."""
+        """Record a broker throttle. `client` is "producer" or "consumer"."""
         if seconds > 0:
             self.health.throttled(client, seconds)
             with self._lock:
                 self._throttled_s[client] += seconds
 
     def watchdog_asked(self, count: int) -> None:
-        """The watchdog has sent so many Timeouts."""
         with self._lock:
             self._watchdog_timeouts += count
 
     def is_look_due(self) -> bool:
-        """Whether `look` should be called now."""
         return time.monotonic() >= self._next_look_at
 
     def look(self, tasks: Mapping[int, PartitionTask], decided_to: dict[Place, int]) -> None:
-        """Take the gauges. `decided_to` gives for each input the offset before which everything is decided."""
+        """Sample the gauges. `decided_offsets` has each input's first undecided offset."""
         began = time.monotonic()
         looks = {
             number: _Look(
@@ -209,16 +198,15 @@ class Metrics(Collector):
         ended = time.monotonic()
         self._next_look_at = ended + max(PUBLISH_EVERY_S, _COST_FACTOR * (ended - began))
 
-    # ---- reports of the thread that asks the cluster --------------------------------------------------------------
+    # ---- called by the offset polling thread -------------------------------------------------------------------------
 
     @property
     def inputs(self) -> list[Place]:
-        """The inputs whose last stable offsets `stable` should get."""
+        """The inputs whose last stable offsets should be polled."""
         with self._lock:
             return list(self._decided_to)
 
     def stable(self, offsets: Mapping[Place, int]) -> None:
-        """Take the current last stable offsets."""
         now_s = time.monotonic()
         with self._lock:
             self._stable = {place: (offset, now_s) for place, offset in offsets.items()}
@@ -226,15 +214,14 @@ class Metrics(Collector):
             for place, offset in offsets.items():
                 self._lags[place].note_end(offset, self._decided_to.get(place, 0), now_s)
 
-    # ---- answers for the server -----------------------------------------------------------------------------------
+    # ---- called by the HTTP server -----------------------------------------------------------------------------------
 
     def exposition(self, accept: str) -> tuple[bytes, str]:
-        """The metrics in the format that an Accept header asks for, and the content type."""
+        """Return the response body and content type for a scrape with this Accept header."""
         encode, content_type = choose_encoder(accept)
         return encode(self._registry), content_type
 
     def collect(self) -> Iterator[Metric]:
-        """Yield all metrics for one scrape. Metrics of effects that may still exist come first."""
         with self._lock:
             yield from self._may_stand()
         build = InfoMetricFamily("epochfence_build", "This program.")
@@ -364,7 +351,7 @@ def _gauge(name: str, text: str) -> GaugeMetricFamily:
 
 
 def _labels(tools: Counter[str]) -> dict[str, int]:
-    """Tools as labels, shortened, because senders choose their names."""
+    """Limit the number and length of tool labels, because senders choose the names."""
     labels = Counter[str]()
     for number, (tool, count) in enumerate(tools.most_common()):
         labels[printable(tool)[:_TOOL_CHARACTERS] if number < TOOLS else "(others)"] += count

@@ -1,4 +1,8 @@
-"""Names the producers whose open transactions hide a worker's inputs, in the log and the metrics."""
+"""Identifies the producers whose open transactions block a worker's inputs, for the log and the metrics.
+
+An open Kafka transaction hides all later records in its partition from a read_committed consumer. The worker lists such
+partitions in `hidden_inputs`. If one stays hidden for a few seconds, this thread looks up the producer.
+"""
 
 import threading
 import time
@@ -19,7 +23,7 @@ _LOG_EVERY_S = 60.0
 
 
 class OpenTransactionWatch(threading.Thread):
-    """A thread of its own, because a slow answer must not hold up the decisions. The worker sets `hidden`."""
+    """Polls in its own thread, so that a slow broker does not delay decisions."""
 
     def __init__(self, settings: Settings, bootstrap: str, metrics: Metrics) -> None:
         super().__init__(name="open transactions", daemon=True)
@@ -33,13 +37,11 @@ class OpenTransactionWatch(threading.Thread):
         self._over = threading.Event()
 
     def run(self) -> None:
-        """Look until `stop`."""
         while not self._over.wait(_LOOK_EVERY_S):
             self._look(time.monotonic())
         self._metrics.blocking_producers = []
 
     def stop(self) -> None:
-        """End after the present look."""
         self._over.set()
 
     def _look(self, now_s: float) -> None:

@@ -27,12 +27,16 @@ log = Log()
 
 
 def refuse_unfit_topics(settings: Settings, bootstrap: str) -> None:
-    """Raise UsageError if a topic cannot be used as it is, and log all other differences. Write missing schemas, if
-    the ACLs allow that. Raises LogError for a copy of a log, and ClusterError if no broker answers."""
+    """Validate the cluster, write missing schemas if the ACLs allow it, and pin the partition count.
+
+    Raises UsageError for an unusable topic, LogError for a copied log, and ClusterError if no broker responds. Other
+    deviations from the expected configuration are logged.
+    """
     prefix, needs = settings.topic_prefix, TopicNeeds.of(settings)
     admin, reader = open_admin(settings, bootstrap), reader_config(settings, bootstrap)
     refuse_without("processor", rights_missing_for_work(admin, settings, starting=True))
-    with suppress(UsageError):  # the check below names everything that is wrong
+    # Ignore this error, because `compare_topics` reports all problems together.
+    with suppress(UsageError):
         describe_topics(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
     compared = compare_topics(admin, reader, prefix, needs=needs)
     differences = compared.differences
@@ -60,7 +64,7 @@ def refuse_unfit_topics(settings: Settings, bootstrap: str) -> None:
 
 
 def refuse_copied_events(admin: AdminClient, settings: Settings, bootstrap: str, facts: TopicFacts) -> None:
-    """Raise LogError if a log without decisions has the events of another log. No worker may dispatch before this."""
+    """Raise LogError if a log without decisions holds events copied from another. Must run before any worker."""
     reader = reader_config(settings, bootstrap)
     histories = [KafkaHistory(number, admin, reader) for number in range(facts.partition_count)]
     if any(history.bounds(facts.decisions_topic).high_watermark for history in histories):
@@ -77,10 +81,7 @@ def refuse_copied_events(admin: AdminClient, settings: Settings, bootstrap: str,
 
 
 def rights_missing_for_work(admin: AdminClient, settings: Settings, *, starting: bool = False) -> list[Right]:
-    """The ACLs that a processor needs and lacks.
-
-    `starting` includes the right to the group, and the right to see the topics' settings, which only a start needs.
-    """
+    """Return the required ACLs that are missing. `starting` also checks the group ACL and DESCRIBE_CONFIGS."""
     kinds = (TOPIC, GROUP) if starting else (TOPIC,)
     missing = missing_rights(admin, "processor", settings.topic_prefix, kinds)
     unused = [SCHEMAS] if settings.watchdog else [SCHEMAS, "timeouts"]

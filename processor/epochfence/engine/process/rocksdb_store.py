@@ -1,4 +1,4 @@
-"""Keys and values on disk, for the calls of closed_calls_on_disk.py: RocksDB, by rocksdict (`epochfence[store]`)."""
+"""The RocksDB backend for closed_calls_on_disk.py, used when `store_directory` is set. Needs `epochfence[store]`."""
 
 import shutil
 import time
@@ -17,18 +17,16 @@ with extra("store"):
 log = Log()
 
 _CACHE_BYTES = 64 << 20
-"""The size of the cache for blocks of closed calls."""
 _WRITE_BUFFER_BYTES = 32 << 20
 _BLOOM_BITS = 10
-"""The bits for each key. With 10, one in a hundred new calls is searched on disk without need."""
+"""Gives about 1% false positives, each a needless disk read for a new call."""
 _LOCKED = "While lock file:"
-"""The beginning of RocksDB's error if another process has the store. Errors about damage name a block instead."""
+"""Marks RocksDB's error for a store in use. Matching just "lock" would also match "block" in corruption errors."""
 _LOCK_PATIENCE_S = 20.0
-"""How long to wait for the store. A killed process releases it at once; one that has lost its slot leaves within its
-session timeout."""
+"""A killed process releases the lock immediately. A replaced one exits within its session timeout."""
 _ASK_AGAIN_S = 0.1
 _OPEN_SINCE = "open-since-boot"
-"""This file exists while a process has the store. It names the boot of the machine."""
+"""Holds the machine's boot id while the store is open, and is deleted on a clean close."""
 
 Returned = TypeVar("Returned")
 
@@ -36,9 +34,10 @@ Returned = TypeVar("Returned")
 class DiskStore:
     """A KeyValueStore in a directory, for one process at a time.
 
-    The data survives the end of the process, but not a power cut: RocksDB writes to the disk in any order, so a cut may
-    leave a gap that does not show. So after a crash of the machine or a failure the store begins empty, and the topic
-    fills it again. Raises FencedError if another process has it, or StoreError.
+    The data survives a process crash but not a power failure, where unsynced writes can leave an undetectable gap. So
+    after a machine crash or a store error, the store is recreated and recovery refills it from `epoch-table`.
+
+    Raises FencedError if another process has it open, and StoreError if RocksDB fails.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -92,11 +91,10 @@ class DiskStore:
             return False  # the store was closed
 
     def _write_boot_id(self) -> None:
-        """Write the name of this boot to the disk before anything else."""
+        """Sync the boot id to disk. This must precede any data write."""
         replace_file(self._directory / _OPEN_SINCE, _this_boot(), durable=True)
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key, or None if the store does not have the key."""
         found: bytes | None = self._guarded(lambda: self._database.get(key))
         return found
 
@@ -111,7 +109,7 @@ class DiskStore:
         self._guarded(lambda: self._database.write(batch))
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The pairs from `start` to before `end`, in the order of the keys. Damage raises EpochfenceError."""
+        """Yield the pairs in [start, end) in key order. Raises StoreError on corruption."""
         last = start
         items: Iterator[Any] = self._guarded(lambda: self._database.items(from_key=start, read_opt=_up_to(end)))
         for key, value in items:
@@ -120,18 +118,16 @@ class DiskStore:
         self._guarded(lambda: self._raise_if_cut_short(last, end))
 
     def _raise_if_cut_short(self, last: bytes, end: bytes) -> None:
-        """Raise an error if `items` ended because of damage. It gives no error itself, but an iterator after this key
-        does."""
+        """Detect a scan that ended on corruption. `items()` stops silently, but a raw iterator reports the error."""
         rest = self._database.iter(_up_to(end))
         rest.seek(last + b"\0")
         rest.status()
 
     def remove(self, start: bytes, end: bytes) -> None:
-        """Delete the pairs from `start` to before `end`."""
         self._guarded(lambda: self._database.delete_range(start, end))
 
     def close(self) -> None:
-        """Close the store, so that another process can open it."""
+        """Close the store, and delete it if any operation has failed."""
         for end in (self._database.flush, self._database.close):
             try:
                 end()
@@ -158,7 +154,6 @@ def _up_to(end: bytes) -> ReadOptions:
 
 
 def _this_boot() -> str:
-    """The id of this boot of the machine, or a constant if the system does not give one."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
     except OSError:

@@ -1,4 +1,8 @@
-"""Serves the metrics and the health of a worker, and asks the cluster for the lag."""
+"""A small HTTP server for `/metrics`, `/ready` and `/live`, and a thread that polls offsets for the lag metrics.
+
+It listens on loopback by default, but tolerates untrusted clients: it accepts only GET and HEAD, reads no body, closes
+after each response, and limits the number and age of connections. Responses contain no payloads or arguments.
+"""
 
 import json
 import socket
@@ -22,34 +26,27 @@ from epochfence.log.kafka.reconnect import lasting_admin
 from epochfence.logger import Log
 from epochfence.settings import Settings
 
-# ---- the HTTP server --------------------------------------------------------------------------------------------
-# A small HTTP server for `/metrics`, `/ready` and `/live`, by default on the loopback address. It is safe against any
-# client: it answers only GET and HEAD of three paths, reads no body, and closes after each answer. It has few
-# connections at a time, each for a few seconds. Its answers contain no payloads and no arguments.
-
-
 MAX_CONNECTIONS = 16
 MAX_CONNECTION_S = 10.0
 """The longest time for a connection, even with a slow client."""
 _LOOK_EVERY_S = 0.2
 
 Exposition = Callable[[str], tuple[bytes, str]]
-"""(value of the Accept header) -> the metrics, and their content type."""
+"""Maps an Accept header to (body, content type)."""
 
 
 class Probes(Protocol):
     """The health of a worker or of the publisher."""
 
     def live(self) -> HealthStatus:
-        """The answer of `/live`."""
+        """Return the response for `/live`."""
 
     def ready(self) -> HealthStatus:
-        """The answer of `/ready`."""
+        """Return the response for `/ready`."""
 
 
 class StatusServer(ThreadingHTTPServer):
-    """Binds its port when it is created. `start` lets it answer, `close` ends it. Raises OSError if the port is in
-    use."""
+    """Binds on construction and serves in background threads after `start`. Raises OSError if the port is in use."""
 
     daemon_threads = True
     allow_reuse_address = True  # a restart must not wait for old connections
@@ -66,15 +63,12 @@ class StatusServer(ThreadingHTTPServer):
 
     @property
     def port(self) -> int:
-        """The port that it is bound to."""
         return int(self.server_address[1])
 
     def start(self) -> None:
-        """Answer from now on, in threads of its own."""
         self._thread.start()
 
     def close(self) -> None:
-        """Stop serving, and free the port."""
         self.shutdown()
         self.server_close()
 
@@ -86,7 +80,7 @@ class StatusServer(ThreadingHTTPServer):
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Whether another connection is allowed. Otherwise it is closed."""
+        """Enforce MAX_CONNECTIONS."""
         with self._lock:
             if len(self._connections) >= MAX_CONNECTIONS:
                 return False
@@ -94,7 +88,6 @@ class StatusServer(ThreadingHTTPServer):
             return True
 
     def shutdown_request(self, request: Any) -> None:
-        """End a connection."""
         with self._lock:
             self._connections.pop(request, None)
         super().shutdown_request(request)
@@ -150,9 +143,6 @@ class _Handler(BaseHTTPRequestHandler):
         """Log no requests: they are frequent, and any client can choose the path."""
 
 
-# ---- a worker's status ------------------------------------------------------------------------------------------
-
-
 log = Log()
 
 ASK_EVERY_S = 2.0
@@ -161,10 +151,10 @@ _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 @contextmanager
 def served(settings: Settings, bootstrap: str, slot: str, worker: int) -> Iterator[Metrics]:
-    """The metrics of a worker, served at `metrics_address` (port + `worker`) while the context lasts.
+    """Yield a worker's Metrics and serve them at `metrics_address`, with `worker_index` added to the port.
 
-    Raises UsageError if the configured address cannot be bound. If the default address is in use, perhaps by another
-    processor, nothing is served and the log says so.
+    Raises UsageError if an explicitly configured address cannot be bound. If the default address is in use, perhaps by
+    another processor, it warns and serves nothing.
     """
     metrics = Metrics(Health(slot, settings))
     server = _bind(settings, worker, metrics)
@@ -198,8 +188,7 @@ def _bind(settings: Settings, worker: int, metrics: Metrics) -> StatusServer | N
 
 
 def address(setting: str, worker: int) -> tuple[str, int]:
-    """(host, port) of a worker: the port of the setting plus the worker's number. Port 0 stays 0, which means any free
-    port."""
+    """Parse "host:port" and add the worker's index to the port. Port 0 (any free port) stays 0."""
     host, _, port = setting.rpartition(":")
     number = int(port)
     if number and number + worker > 65_535:
@@ -208,22 +197,21 @@ def address(setting: str, worker: int) -> tuple[str, int]:
 
 
 def _ask_for_ends(settings: Settings, bootstrap: str, metrics: Metrics, over: threading.Event) -> None:
-    """Read the last stable offsets of the worker's inputs now and then, until `over`.
+    """Poll the last stable offsets of the worker's inputs.
 
-    The consumer only knows high watermarks. They also count records in open transactions of others.
+    The consumer knows only high watermarks, which would count other producers' open transactions as lag.
     """
     admin = lasting_admin(admin_config(settings, bootstrap))
     while not over.wait(ASK_EVERY_S):
         inputs = metrics.inputs
         if not inputs:
             continue
-        # Without an answer there is no lag to report, and the worker logs the outage.
+        # During an outage the lag is simply not reported. The worker logs the outage.
         with suppress(EpochfenceError, KafkaException):
             metrics.stable(stable_offsets(admin, inputs))
 
 
 def stable_offsets(admin: AdminClient, places: Iterable[Place]) -> dict[Place, int]:
-    """The last stable offset of each partition. Raises the errors of `list_offsets`."""
     asked = {TopicPartition(topic, number): _LATEST for topic, number in places}
     ends = list_offsets("ask for lag", admin, asked, IsolationLevel.READ_COMMITTED)
     return {(place.topic, place.partition): offset for place, offset in ends.items()}

@@ -1,18 +1,16 @@
-"""`epochfence run`: the parent process that starts the workers and restarts them.
+"""The parent process of `epochfence run`, which keeps one worker running per slot (a fixed group member name).
 
-| exit code of a worker | what the parent does |
-|---|---|
-| 2 or 4 | An operator must act. All workers stop, and the parent ends with this code |
-| 5 | Another process has the slot. A single worker is not restarted; one of several waits, longer each time |
-| 3 | The cluster did not answer. The worker starts again after a short wait |
-| any other | The worker starts again after a wait that grows each time |
+What happens when a worker exits depends on its exit code:
+- 2 (UsageError) or 4 (LogError): an operator must act. The parent stops all workers and exits with this code.
+- 5 (FencedError): another process has the slot. A sole worker is not restarted; one of several is, with backoff.
+- 3 (ClusterError): the cluster is unavailable. The worker is restarted after a short delay.
+- Any other: the worker is restarted with exponential backoff.
 
-If one of several workers has only halted partitions, it stays and tells the parent. It keeps its partitions, because
-other workers would halt them too. If no worker has anything else to decide, the parent ends with exit code 4.
+If errors have halted all partitions of one of several workers, it reports that and keeps them, because another worker
+would halt them too. Once no worker has a healthy partition, the parent exits with code 4.
 
-Each worker has a session of its own. So Ctrl-C reaches only the parent, which passes it on. The worker's standard input
-is a socket, on which the parent writes nothing. It closes when the parent ends for any reason, and then the worker
-leaves too.
+Each worker runs in its own session, so Ctrl-C reaches only the parent, which forwards it. A worker's standard input is
+a socket to the parent. The worker writes its status there, and exits when the socket closes.
 """
 
 import os
@@ -37,9 +35,9 @@ _FIRST_WAIT_S = 0.5
 _FENCED_WAIT_S = 5.0
 _MAX_WAIT_S = 60.0
 _CLUSTER_MAX_WAIT_S = 4.0
-"""The longest wait after exit code 3. The cluster may be back at any moment, and a start waits for it too."""
+"""Short, because the cluster may be back at any moment and a starting worker waits for it anyway."""
 _STEADY_S = 60.0
-"""After running for this time a worker's earlier failures are forgotten."""
+"""A worker that runs this long has its failure count reset."""
 _TICK_S = 0.1
 _KILL_AFTER_S = 40.0
 _SAME_REQUEST_S = 1.0
@@ -57,17 +55,17 @@ class Duty(Enum):
 
 
 def tell_parent(duty: Duty) -> None:
-    """Tell the parent, which has given the worker a socket as its standard input."""
-    with suppress(OSError):  # it has just ended
+    """Write the status to standard input, which is a socket to the supervisor."""
+    # The parent may have just exited.
+    with suppress(OSError):
         os.write(0, duty.value)
 
 
 class StopFlag:
-    """True after SIGTERM or SIGINT. Another signal more than a second later ends the process at once.
+    """A callable that returns True after SIGTERM or SIGINT. Another signal over a second later exits immediately.
 
-    With `is_child` standard input belongs to the parent (see the module). Then later signals are ignored, because the
-    parent repeats signals that the whole group got. If the parent ends, the flag becomes true. If it was true already,
-    the process ends at once.
+    A worker (`is_child`) ignores repeated signals, because the parent forwards signals that the worker may also have
+    received directly. The parent's exit sets the flag too, or exits the worker immediately if it was already set.
     """
 
     def __init__(self, *, is_child: bool = False) -> None:
@@ -112,15 +110,16 @@ class _Child:
     @property
     def duty(self) -> Duty:
         """Read the worker's new reports, and return the last one."""
-        with suppress(OSError):  # it has said nothing new, or has ended
+        # Raised if there is no new report, or the worker has exited.
+        with suppress(OSError):
             said = self._link.recv(4_096) if self._link is not None else b""
             self._duty = Duty(said[-1:]) if said else self._duty
         return self._duty
 
     def tend(self, now: float, final: Container[int] = ()) -> int | None:
-        """Start the worker if it is time. Returns the exit code of a worker that has just ended.
+        """Start the worker if it is due. If it has just exited, return its exit code.
 
-        `final` has the exit codes after which the parent ends too.
+        A restart is scheduled unless the code is in `fatal_codes`.
         """
         if self.process is None:
             if now >= self._start_at:
@@ -150,14 +149,15 @@ class _Child:
             self._link.setblocking(False)
             with theirs:
                 self.process = subprocess.Popen(command, stdin=theirs.fileno(), start_new_session=True)
-        except OSError as error:  # the machine has no memory, process or file for it at the moment
+        except OSError as error:
+            # The machine is temporarily out of memory, processes or file descriptors.
             wait_s = self._wait(now, _FIRST_WAIT_S, _CLUSTER_MAX_WAIT_S)
             log.warning("a worker could not be started", slot=self.slot, why=str(error), starts_again_in_s=wait_s)
             return
         self._started_at, self._duty = now, Duty.SOMETHING
 
     def _wait(self, now: float, first_s: float, longest_s: float) -> float:
-        """Wait before the next start, each time twice as long. Returns the time in seconds."""
+        """Schedule the next start with exponential backoff, and return the delay in seconds."""
         wait_s = backoff(self._failures, first_s, longest_s)
         self._failures += 1
         self._start_at = now + wait_s
@@ -165,7 +165,7 @@ class _Child:
 
 
 def supervise(slots: list[str], command: Callable[[str], list[str]], stopping: StopFlag) -> int:
-    """Keep a process running for each slot. Returns 0 after a signal, or the exit code of a worker that cannot go on.
+    """Keep a process running for each slot. Return 0 after a signal, or a worker's fatal exit code.
 
     Raises LogError if every partition is halted.
     """
@@ -199,5 +199,5 @@ def _end(processes: list[subprocess.Popen[bytes]]) -> None:
 
 
 def worker_command(arguments: list[str]) -> list[str]:
-    """The command of a worker process. It leaves when its standard input closes, so give it a pipe or a socket."""
+    """Build a worker's command line. The worker exits when its standard input closes, so pass it a pipe or socket."""
     return [sys.executable, "-m", "epochfence", "run", "--child", *arguments]

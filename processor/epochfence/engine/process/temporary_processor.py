@@ -1,4 +1,4 @@
-"""Creates topics and a processor for a limited time, for the demo and for users' tests."""
+"""Context managers for temporary Kafka topics and a processor subprocess, for the demo and users' tests."""
 
 import subprocess
 import tempfile
@@ -33,10 +33,9 @@ _LEFT_WITH: dict[int, type[EpochfenceError]] = {
 
 @contextmanager
 def topics(settings: Settings, bootstrap: str, *, keep: bool, progress: Progress) -> Iterator[None]:
-    """Create the topics of the prefix in `settings`. Afterwards they and the processor's group are deleted, unless
-    `keep`."""
+    """Create the topics for `settings.topic_prefix`. On exit, delete them and the processor's group unless `keep`."""
     admin = open_admin(settings, bootstrap)
-    # This comes first, because without an answer there is nothing to delete later.
+    # Check the connection outside the `try`: with an unreachable cluster there is nothing to clean up.
     ask("list the topics", lambda: admin.list_topics(timeout=ANSWER_TIMEOUT_S))
     try:
         apply_topics(
@@ -53,7 +52,7 @@ def topics(settings: Settings, bootstrap: str, *, keep: bool, progress: Progress
 
 
 def _delete(admin: AdminClient, prefix: str, progress: Progress) -> None:
-    """Delete the topics and the group. A failure is only reported, because an error would hide the original one."""
+    """Report failures to `progress` instead of raising, which could mask an earlier exception."""
     names = [topic_name(prefix, name) for name in load_topic_specs()]
     try:
         listed = admin.list_topics(timeout=ANSWER_TIMEOUT_S)
@@ -76,11 +75,11 @@ def _delete_group_if_listed(admin: AdminClient, group: str) -> None:
 
 
 class Processor:
-    """`epochfence run` in a process of its own. As a context manager it stops the process at the end."""
+    """A context manager that runs one `epochfence run` worker in a subprocess."""
 
     def __init__(self, settings: Settings, bootstrap: str, slot: str, *options: str) -> None:
         where = ["--bootstrap-servers", bootstrap, "--prefix", settings.topic_prefix, "--slot", slot]
-        # This process is its parent.
+        # Start the worker directly, without a supervisor.
         self._command = worker_command(["--worker", "0", *where, *options])
         self._slot = slot
         self._process: subprocess.Popen[bytes] | None = None
@@ -90,8 +89,8 @@ class Processor:
         self._said, self._log = Path(self._folder.name) / "stdout", Path(self._folder.name) / "stderr"
         try:
             with self._said.open("wb") as said, self._log.open("wb") as log:
-                # With a session of its own it does not get Ctrl-C; this process stops it in order. The pipe makes it
-                # leave if this process is killed.
+                # A new session shields the worker from Ctrl-C, so `stop` can shut it down cleanly. The stdin pipe makes
+                # it exit if this process is killed.
                 self._process = subprocess.Popen(
                     self._command, stdin=subprocess.PIPE, stdout=said, stderr=log, start_new_session=True
                 )
@@ -106,7 +105,7 @@ class Processor:
         self._folder.cleanup()
 
     def wait_ready(self) -> None:
-        """Wait for its line `ready …`. Raises its error if it ends, or ClusterError if it is not ready in time."""
+        """Wait for the `ready …` line. Raises the worker's error if it exits, or ClusterError on a timeout."""
         deadline = time.monotonic() + _READY_TIMEOUT_S
         while b"ready " not in self._said.read_bytes():
             self.raise_if_gone()
@@ -115,7 +114,6 @@ class Processor:
             time.sleep(_POLL_S)
 
     def raise_if_gone(self) -> None:
-        """Raise the processor's error if it has ended."""
         code = None if self._process is None else self._process.poll()
         if code is None:
             return
@@ -126,7 +124,7 @@ class Processor:
         return f": {lines[-1].removeprefix('epochfence: ')}" if lines else ""
 
     def stop(self) -> None:
-        """End the process with SIGTERM, and with SIGKILL if that does not help."""
+        """Send SIGTERM, then SIGKILL after a timeout."""
         process, self._process = self._process, None
         if process is None:
             return

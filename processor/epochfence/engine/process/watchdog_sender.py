@@ -1,6 +1,7 @@
-"""Sends the watchdog's Timeout events to `timeouts`, with a producer of its own outside the transaction.
+"""Sends Timeout events for the overdue calls that a worker's watchdogs (engine/watchdog.py) find.
 
-The processor decides them like all other events, after everything that was written before.
+They go to the `timeouts` topic through a separate, non-transactional producer. The processor then decides them like any
+other event, after everything written earlier.
 """
 
 import time
@@ -24,12 +25,11 @@ log = Log()
 
 _LOOK_EVERY_S = 0.1
 _MOST_AT_ONCE = 200
-"""After an outage all epochs are overdue at once. Their timeouts go out at 2,000 a second. When 100,000 went out at
-once, new calls waited behind them for seconds."""
+"""2,000 a second. After an outage everything is overdue, and a burst of 100,000 would delay new calls by seconds."""
 
 
 class Watchdogs:
-    """The watchdogs of the partitions that a worker owns."""
+    """Owns one Watchdog per assigned partition."""
 
     def __init__(self, producer: EventProducer, topic: str, slot: str, grace_ms: int) -> None:
         self._producer = producer
@@ -40,30 +40,26 @@ class Watchdogs:
         self._looked_at = 0.0
 
     def arrived(self, tasks: Iterable[PartitionTask], kept: Iterable[int] = ()) -> None:
-        """The worker has these tasks now, and no others. The epochs of `kept` partitions keep their age."""
+        """Switch to a new assignment. The `reused` partitions keep their running timers."""
         self._dogs = {number: self._dogs[number] for number in kept}
         for task in tasks:
             if task.number not in self._dogs:
                 self.restored_again(task)
 
     def restored_again(self, task: PartitionTask) -> None:
-        """The partition was restored. Epochs that were open before keep their age."""
+        """Watch a restored partition. Epochs that were already being watched keep their timers."""
         now_s = time.monotonic()
         dog = self._dogs.setdefault(task.number, Watchdog(self._grace_ms, (), now_s))
         dog.observe(task.records, now_s)
 
     def committed(self, number: int, ended: TableChanges) -> None:
-        """Take over the changes of a committed transaction."""
         dog = self._dogs.get(number)
         if dog is not None:
             dog.observe(ended.changed.values(), time.monotonic())
             dog.forget(ended.forgotten)
 
     def look(self, tasks: dict[int, PartitionTask]) -> int:
-        """Send some of the due timeouts. One that is not delivered is due again after a grace.
-
-        Returns how many were sent.
-        """
+        """Send a batch of due timeouts and return its size. An undelivered one is due again after the grace period."""
         now_s = time.monotonic()
         if now_s - self._looked_at < _LOOK_EVERY_S:
             return 0
@@ -90,7 +86,7 @@ class Watchdogs:
 
 
 def open_watchdogs(settings: Settings, bootstrap: str, input_topics: tuple[str, ...], slot: str) -> Watchdogs | None:
-    """The watchdogs of a slot with their producer, or None if the watchdog is off."""
+    """Return None if the watchdog is disabled."""
     if not settings.watchdog:
         return None
     producer = EventProducer(sender_config(settings, bootstrap))

@@ -1,22 +1,20 @@
-"""A worker slot: a consumer, a transactional producer, and the tasks of its partitions.
+"""The consume-decide-produce loop of one *slot*, a fixed member name in the processors' consumer group.
 
-It connects the tasks (task.py) to Kafka in a loop:
+A worker has a consumer, a transactional producer, and one task (engine/task.py) per partition. Each iteration:
+1. *Fetch* records and end-of-partition events into each task's merge, which orders the four input topics.
+2. *Decide* the next records. The first write opens a transaction. A quota may delay it (kafka/transaction_size.py).
+3. *Commit* when the inputs are drained, the transaction is full, or the commit interval has passed. Each task seals its
+   decisions with a checkpoint. Most commits defer the `epoch-table` writes (engine/table_writing.py). A small
+   transaction also includes events that arrive while its offsets are being sent, so the group's offsets may lag behind
+   the decisions, but never behind the table.
 
-1. *Fetch.* Records go to the merges of their tasks. End-of-partition events say that an input has no more records.
-2. *Decide.* Each task decides the next records. Its first write opens a transaction.
-   Under a quota, the next transaction may have to wait (transaction_size.py).
-3. *Commit* if no input waits, the transaction is full, or its time is over (commit_interval.py). Each task seals. The
-   offsets of the inputs are sent with the group's generation. Most transactions leave `epoch-table` for later
-   (table_writing.py). A short one also takes the events that arrive while its offsets are sent. So the group's offsets
-   may lag behind the decisions, but never behind the table.
-4. *After an abort* every task undoes its changes, and all partitions are fetched again from their last commit. That
-   includes partitions without decisions, because their fetched records may have been dropped. The log may contain a
-   part of the aborted transaction (protocol, *The seal*). So each partition with writes in it is compared with the log
-   before it goes on.
+After an abort, all tasks roll back and rewind to their last commit, even those without decisions, whose fetched records
+may have been dropped. Part of the aborted transaction may be visible (docs/protocol.md, "The seal"), so the partitions
+that it wrote to are *unverified* until they are checked against the log.
 
-librdkafka reports a rebalance with callbacks during a fetch. Revoked: commit or abort, then set the tasks aside. Lost:
-the same with an abort. Assigned: keep or recover (assignment.py). An exception cannot pass through librdkafka, so it is
-stored and raised after the fetch.
+librdkafka runs the rebalance callbacks during a fetch. On revoke the worker commits, and on loss it aborts; both
+suspend the tasks. On assignment it reuses or restores them (assignment.py). Exceptions cannot propagate through
+librdkafka, so they are stored and raised after the fetch.
 """
 
 import time
@@ -75,26 +73,20 @@ from epochfence.wire.codec import OutputDecoder, SchemaLookup
 if TYPE_CHECKING:  # needs an extra that most users do not install
     from epochfence.engine.process.rocksdb_store import DiskStore
 
-# ---- partitions that are halted ---------------------------------------------------------------------------------
-# A damaged batch, or a bug that an input triggers, halts one partition. The others of the slot continue.
-
-
 log = Log()
 
 
 class Halts:
-    """Halts partitions of a slot and remembers them by their numbers."""
+    """Isolates failures: a corrupt batch or a bug halts one partition, while the others continue."""
 
     def __init__(self, transactions: Transactions, health: Health) -> None:
         self._transactions, self._health = transactions, health
         self.reasons: dict[int, str] = {}
-        """Partition -> the reason why it was halted."""
         self.stuck: set[int] = set()
-        """Halted partitions whose table cannot be completed either."""
+        """Halted partitions that failed again while writing their table."""
 
     def guarded(self, task: PartitionTask, act: Callable[[], int]) -> int:
-        """Run an action of a task. If the partition has a fault or the action meets a bug, only this partition
-        halts."""
+        """Run a task's action, and halt its partition on a partition fault or an unexpected exception."""
         try:
             return act()
         except PartitionFaultError as fault:
@@ -103,7 +95,7 @@ class Halts:
             self.halt(error.partition, str(error))
         except (EpochfenceError, TransactionAbortedError, KafkaException):
             raise
-        except Exception as error:  # noqa: BLE001 - a broken invariant, or any other bug that this input has found
+        except Exception as error:  # noqa: BLE001 - a broken invariant, or any other bug triggered by this input
             self.halt(task.number, place_of_bug(error))
 
     def halt(self, number: int, why: str) -> NoReturn:
@@ -117,17 +109,13 @@ class Halts:
         raise TransactionAbortedError(f"partition {number} is halted")
 
     def forget(self) -> None:
-        """Another worker has the partitions now."""
         self.reasons, self.stuck = {}, set()
 
 
-# ---- the store for closed calls ----------------------------------------------------------------------------------
-
-
 class SlotStore:
-    """The store of a slot on disk if `store_directory` is set, otherwise none.
+    """The slot's disk store for closed calls, if `store_directory` is set.
 
-    Raises UsageError if the extra for it is not installed.
+    Raises UsageError if `epochfence[store]` is needed but not installed.
     """
 
     def __init__(self, settings: Settings, slot: str, lookup: SchemaLookup) -> None:
@@ -135,12 +123,11 @@ class SlotStore:
         self._store: DiskStore | None = None
         self._directory: Path | None = None
         if settings.store_directory is not None:
-            self._directory = settings.store_directory / f"{settings.topic_prefix}@{slot}"  # no slot has an @
+            self._directory = settings.store_directory / f"{settings.topic_prefix}@{slot}"  # "@" is in no slot name
             _disk_store()
 
     def table(self, number: int) -> StoredTable | None:
-        """The table of an assigned partition. This opens the store, because the slot's last process has lost it by
-        now."""
+        """Return a partition's table. The store opens only now, when the slot's previous process is fenced."""
         if self._directory is None:
             return None
         if self._store is None:
@@ -148,7 +135,6 @@ class SlotStore:
         return StoredTable(number, self._store, self._decoder)
 
     def close(self) -> None:
-        """Close the store for the slot's next process."""
         if self._store is not None:
             self._store.close()
 
@@ -161,17 +147,14 @@ def _disk_store() -> "type[DiskStore]":
     return DiskStore
 
 
-# ---- the worker -------------------------------------------------------------------------------------------------
-
-
 _DECIDE_BATCH = 4_000
 _MAX_IDLE_PARTITIONS = 8
-"""So many partitions without decisions may still join a transaction. Each costs a record in `__consumer_offsets`."""
+"""How many idle partitions may join a transaction late. Each costs a record in `__consumer_offsets`."""
 _IDLE_POLL_S = 0.2
 _WAITING_POLL_S = 0.005
 _BLOCKED_RETRY_S = 1.0
 _SHARE_S = 0.1
-"""The restore of a gained partition and the deciding of the others each run for this time before they alternate."""
+"""Restoring a gained partition and serving the others alternate in slices of this length."""
 _LEAVE_S = 10.0
 _MAX_ABORT_PAUSE_S = 2.0
 _TOPICS_WITHIN_S = 30.0
@@ -183,22 +166,20 @@ def _consumer_throttled(metrics: Metrics, event: ThrottleEvent) -> None:
 
 
 class Worker:
-    """Runs one slot until it must stop.
+    """Runs one slot until `should_stop` returns True.
 
-    `announce` gets each line that a script may wait for. `stopping` is called in every round. `tell` is for one of
-    several workers: it gets each change of what the worker has to decide. Raises Stopped if the worker must stop before
-    the cluster knows the topics.
+    `announce` receives the `ready …` lines that scripts wait for. `report_status` is passed if the supervisor runs
+    several workers. The constructor raises Stopped if it is stopped while waiting for topic metadata.
     """
 
     _failure: BaseException | None = None
-    """An exception from a callback, to be raised after the fetch."""
     _aborts_in_a_row = 0
     _first_task = 0
     _blocked_until = 0.0
     _restores_until_s = 0.0
     _offsets_took_s = 0.0
     _fresh = False
-    """This poll has assigned partitions. They stay paused until it is over."""
+    """Whether the current poll delivered an assignment. Its partitions stay paused until the poll returns."""
     _is_closing = False
     _uncommitted_since: float | None = None
     """When the first uncommitted decision was made, in monotonic seconds."""
@@ -218,7 +199,7 @@ class Worker:
         self._stopping = metrics.health.turning(stopping)
         self._interval = commit_interval(settings.commit_interval_ms, settings.transaction_timeout_ms)
         self._give_up_s = settings.transaction_timeout_ms / 1000
-        """The time to finish while partitions are given up. After it the cluster ends the transaction itself."""
+        """The time allowed for a final commit or abort. After it, the broker aborts the transaction anyway."""
         admin = open_admin(settings, bootstrap)
         reader = reader_config(settings, bootstrap)
         # The parent process has seen the topics. A broker that has just started may not know them yet.
@@ -230,11 +211,9 @@ class Worker:
         """Assigned partitions that have no task yet."""
         self._offsets_config = group_offsets_config(settings, bootstrap, stable=True)
         self._doubtful: set[int] = set()
-        """Partitions with writes in an aborted transaction that were not compared with the log yet."""
         self._group: Any = None
-        """The membership in the group, with its generation. It fences a worker that has lost its partitions."""
+        """Includes the group generation, which fences the commits of a worker that has lost its partitions."""
         self._unrewound: set[int] = set()
-        """Partitions that could not be set back to their last commit after an abort."""
         self._table_pace = TablePace()
         self._writes_tables_later = settings.store_directory is None
         consumer = processor_consumer_config(settings, bootstrap, slot)
@@ -283,7 +262,7 @@ class Worker:
         )
 
     def run(self) -> None:
-        """Work until it must stop, then commit and leave the group. Raises EpochfenceError if the process must end."""
+        """Run until stopped, then commit and leave the group. Raises EpochfenceError if the process must exit."""
         try:
             self._run_and_close()
         except FencedError:
@@ -322,8 +301,7 @@ class Worker:
             self._let_go()
 
     def _why_to_leave(self, error: KafkaException | FencedError) -> EpochfenceError:
-        """The reason for a fatal error. Another process with this slot may have fenced it, or the cluster after a
-        timeout."""
+        """Return FencedError if another process took the slot, and otherwise a ClusterError, which allows a restart."""
         if isinstance(error, KafkaException) and not error.args[0].fatal():
             return ClusterError(f"the consumer cannot continue: {error.args[0].str()}")
         said = str(error) if isinstance(error, FencedError) else f"fenced ({error.args[0].str()})"
@@ -345,13 +323,14 @@ class Worker:
                     self._round()
                 self._look_at_halts()
         except Stopped:
-            return  # it must stop during a restore
+            # Stopped during a restore.
+            return
 
     def _let_go(self) -> None:
-        """Close everything, because an open transaction would block all readers until its timeout.
+        """Abort any open transaction, which would block readers until its timeout, and close everything.
 
-        After a failure nothing may be committed, because the state of the last commit may be unknown. But closing
-        revokes the partitions, and a revoke commits. So the tasks are dropped first.
+        The tasks are dropped first, because closing the consumer triggers a revoke, which commits. That is unsafe after
+        a failure, when the outcome of the last commit may be unknown.
         """
         self._tasks, self._doubtful, self._is_closing = {}, set(), True
         self._leader_ends.stop()
@@ -365,7 +344,7 @@ class Worker:
         self._store.close()
         self._overseer.stop()
 
-    # ---- once around ----------------------------------------------------------------------------------------------
+    # ---- the main loop -----------------------------------------------------------------------------------------------
 
     def _round(self, *, must_commit: bool = False) -> None:
         try:
@@ -395,9 +374,9 @@ class Worker:
             self._commit(with_tables=True)
 
     def _send_offsets_and_decide_more(self) -> None:
-        """Send the offsets, and then decide what has arrived meanwhile.
+        """Send the offsets early, then decide the events that arrived meanwhile.
 
-        A partition may take part only if one of its offsets is pending, because that makes its next owner wait.
+        A partition may join the transaction only if it has a pending offset, because that makes its next owner wait.
         """
         running = self._round_robin()
         busy = [task for task in running if task.has_uncommitted]
@@ -415,7 +394,6 @@ class Worker:
             self._decide([task for task in busy + idle if task.blocked_by is None])
 
     def _pause_s(self) -> float:
-        """How long the next transaction must wait for the quota."""
         return self._transactions.pace.free_at_s - time.monotonic()
 
     def _patience_s(self) -> float:
@@ -446,7 +424,8 @@ class Worker:
             if blocked and task.blocked_by is not None:
                 continue
             if self._uncommitted_since is not None and not task.merge.has_records():
-                continue  # decisions are waiting, and its inputs were checked before the first of them
+                # Do not delay the commit. This task's inputs were checked before the transaction's first decision.
+                continue
             decided += self._halts.guarded(task, partial(self._decide_task, task, now_ms))
             if self._transactions.is_full:
                 break
@@ -455,8 +434,7 @@ class Worker:
         return decided
 
     def _round_robin(self) -> list[PartitionTask]:
-        """The tasks that are not halted, each time beginning with another one, so that a full transaction treats all
-        alike."""
+        """Return the running tasks in round-robin order, so that full transactions do not starve the last ones."""
         tasks = [task for task in self._tasks.values() if task.number not in self._halts.reasons]
         self._first_task = (self._first_task + 1) % max(1, len(tasks))
         return tasks[self._first_task :] + tasks[: self._first_task]
@@ -483,16 +461,15 @@ class Worker:
         return open_s >= self._interval.usual_s and not self._has_backlog()
 
     def _has_backlog(self) -> bool:
-        """Records that cannot be decided do not count."""
         running = [task for task in self._tasks.values() if task.number not in self._halts.reasons]
         return sum(self._fetcher.undecided(task) for task in running if task.blocked_by is None) >= BACKLOG_RECORDS
 
     def _commit(self, *, with_tables: bool = False) -> None:
-        """Commit all decisions, and the tables that are due. After a TransactionAbortedError, undo and rewind.
+        """Commit all decisions, and the tables that are due. On TransactionAbortedError the caller must roll back.
 
-        `with_tables` writes all tables, even without new decisions.
+        `with_tables` flushes all tables, even without new decisions.
         """
-        # A halted partition has no open decisions. But its table is completed, because its inputs may be deleted later.
+        # A halted partition still flushes its table, because the inputs needed for a replay may be deleted later.
         left_out = self._halts.stuck | self._doubtful
         tasks = {number: task for number, task in self._tasks.items() if number not in left_out}
         lacks = {number: task.table_lacks for number, task in tasks.items()}
@@ -508,7 +485,6 @@ class Worker:
         self._uncommitted_since = None
 
     def _commit_of(self, tasks: list[PartitionTask], with_table: set[int]) -> None:
-        """Seal the tasks, commit, and tell them the result."""
         now_ms = wall_clock_ms()
         offsets: list[TopicPartition] = []
         for task in tasks:
@@ -566,7 +542,7 @@ class Worker:
         self._rewind([restored])
 
     def _rewind(self, tasks: Iterable[PartitionTask]) -> None:
-        """Fetch the partitions of these tasks again from their present offsets."""
+        """Seek the consumer to each task's next offsets."""
         for task in tasks:
             for partition in self._offsets(task):
                 try:
@@ -582,9 +558,9 @@ class Worker:
             self._fetcher.stop(number)
 
     def _look_at_halts(self) -> None:
-        """If all partitions are halted, leave. One of several workers stays and tells its parent.
+        """Report the status to the supervisor or, as the sole worker, raise LogError if all partitions are halted.
 
-        If it left, another worker would get its partitions, halt them too, and perhaps leave as well.
+        One of several workers keeps running, because its partitions would only move to another worker and halt there.
         """
         halted = self._halts.reasons
         is_over = bool(halted) and not self._doubtful and not self._gained and len(halted) == len(self._tasks)
@@ -606,8 +582,7 @@ class Worker:
     # ---- rebalances -----------------------------------------------------------------------------------------------
 
     def _after_callbacks(self) -> bool:
-        """Raise the stored exception of a callback. Returns True if partitions were assigned; then drop what was
-        fetched."""
+        """Raise any error from a rebalance callback. Return True after an assignment: the fetched records are stale."""
         self._raise_failure()
         if self._unrewound:
             # The partition was not lost after all, but it could not be rewound, so it must not be decided further.
@@ -646,7 +621,10 @@ class Worker:
         self._announce_if_ready()
 
     def _serve_during_restore(self) -> bool:
-        """Decide and commit what has arrived, and see a rebalance to its end. False if the restore must stop."""
+        """Give the running partitions a time slice, ending with no open transaction or rebalance.
+
+        Returns False if the restore must stop.
+        """
         if time.monotonic() < self._restores_until_s:
             return True
         until_s = time.monotonic() + _SHARE_S
@@ -656,7 +634,7 @@ class Worker:
                 if self._uncommitted_since is None and self._membership.is_settled:
                     self._restores_until_s = time.monotonic() + _SHARE_S
                     return True
-        except Exception as error:  # noqa: BLE001 - the restore must not take it for its own. `_restore_gained` raises it
+        except Exception as error:  # noqa: BLE001 - not an error of the restore, so `_restore_gained` raises it
             self._failure = error
         return False
 
@@ -684,14 +662,14 @@ class Worker:
             behind = {number for number in kept if self._tasks[number].is_table_behind}
             self._table_pace.committed(behind, time.monotonic())
             self._fresh = True
-        except Exception as error:  # noqa: BLE001 - raised again by `_after_callbacks`
+        except Exception as error:  # noqa: BLE001 - re-raised by `_check_rebalance`
             self._failure = error
 
     def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         self._transactions.hurry(self._give_up_s)  # the whole group waits for us
         try:
             self._commit_or_drop()
-        except Exception as error:  # noqa: BLE001 - raised again by `_after_callbacks`
+        except Exception as error:  # noqa: BLE001 - re-raised by `_check_rebalance`
             self._failure = error
         self._transactions.hurry(None)
         self._drop_tasks("revoked")
@@ -700,16 +678,16 @@ class Worker:
         self._transactions.hurry(self._give_up_s)
         try:
             self._transactions.abort()
-        except Exception as error:  # noqa: BLE001 - raised again by `_after_callbacks`
+        except Exception as error:  # noqa: BLE001 - re-raised by `_check_rebalance`
             self._failure = error
         self._transactions.hurry(None)
         self._drop_tasks("lost")
 
     def _commit_or_drop(self, *, settle: bool = False) -> None:
-        """Commit all decisions and tables before the partitions are given up. After an abort drop the tasks.
+        """Commit all decisions and tables before releasing the partitions. If that aborts, suspend the tasks.
 
-        A task still has the decisions of the aborted transaction. A later commit would write their checkpoint and their
-        offsets without them. `unsubscribe` and `close` cause a revoke, and a revoke commits.
+        Otherwise the revoke triggered by `unsubscribe` or `close` would commit the checkpoint and offsets of the
+        aborted decisions without the decisions themselves.
         """
         try:
             if settle:
@@ -725,7 +703,8 @@ class Worker:
             if number not in self._halts.reasons and self._failure is None:
                 task.undo()
                 self._set_aside[number] = task
-        self._tasks.clear()  # in place, so that the fetch that has run this callback offers them no more records
+        # Clear in place: the fetch that triggered this callback holds the same dict and must stop feeding these tasks.
+        self._tasks.clear()
         self._doubtful, self._gained = set(), []
 
     def _drop_tasks(self, how: str) -> None:
