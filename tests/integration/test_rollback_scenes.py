@@ -180,7 +180,7 @@ def test_two_rollbacks_at_once_undo_each_call_once(play):
 
 
 def test_while_an_undo_fails_a_person_is_told_and_the_earlier_calls_wait(play, monkeypatch):
-    monkeypatch.setattr("epochfence.calls.undoing.rules._RETRY_FIRST_MS", 20)
+    monkeypatch.setattr("epochfence.calls.undoing.rules._RETRY_INITIAL_MS", 20)
 
     async def scene(shop):
         fence, add = await shop.replica(timeout=HELD_BACK_S)

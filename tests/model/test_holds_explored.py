@@ -10,7 +10,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.fact_loading import PlanLoader
 from epochfence.calls.rollback.holding import HoldsLedger
-from epochfence.calls.rollback.retention import Memory
+from epochfence.calls.rollback.retention import PlanRetention
 from epochfence.protocol.conventions import holds
 from tests.support.logs.shop import scene
 from tests.support.replicas.holds.explore import EXPLORATIONS
@@ -42,16 +42,16 @@ def each_release_is_the_last():
 
 
 def an_inner_call_goes_alone():
-    return mock.patch.object(plan._PlanMaker, "_enclosure_of", return_value=plan._Enclosure.NONE)
+    return mock.patch.object(plan._PlanBuilder, "_check_keyed_ancestor", return_value=plan._AncestorCheck.UNBLOCKED)
 
 
 def a_plan_acts_before_it_has_decided():
     async def steps(planning):
-        await planning._do(plan.decide(planning.scope, planning.facts).pending)
-        await planning._do(plan.decide(planning.scope, planning.facts).pending)
-        return plan.decide(planning.scope, planning.facts).steps
+        await planning._perform_io(plan.build_plan(planning.scope, planning.inputs).pending)
+        await planning._perform_io(plan.build_plan(planning.scope, planning.inputs).pending)
+        return plan.build_plan(planning.scope, planning.inputs).steps
 
-    return mock.patch.object(PlanLoader, "steps", steps)
+    return mock.patch.object(PlanLoader, "load_steps", steps)
 
 
 def the_preview_writes():
@@ -60,7 +60,7 @@ def the_preview_writes():
 
 
 def a_rollback_makes_no_notes():
-    return mock.patch.object(Memory, "_store", mock.AsyncMock())
+    return mock.patch.object(PlanRetention, "_store_pointers", mock.AsyncMock())
 
 
 @pytest.mark.parametrize(
@@ -85,8 +85,8 @@ async def test_the_refusal_of_an_earlier_epoch_does_not_end_a_new_try(shop, monk
     """The new try is slow, so the watchdog escalates it. That state looks like the one after the refusal."""
     (fence, add), (other, _) = await shop.replica(), await shop.replica()
     if not names_its_epoch:
-        refusal = CallLog.refusal
-        monkeypatch.setattr(CallLog, "refusal", lambda calls, state: refusal(calls, replace(state, epoch=0)))
+        refusal = CallLog.fetch_undo_refusal
+        monkeypatch.setattr(CallLog, "fetch_undo_refusal", lambda calls, state: refusal(calls, replace(state, epoch=0)))
     async with fence.transaction("trip", timeout=5):
         await add("a")
     await shop.ask(fence, add, "a", conversation="other")

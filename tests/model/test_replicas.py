@@ -69,10 +69,10 @@ def test_the_explorer_notices_a_faulty_ledger(mutant, scene):
 
 
 def test_the_audit_notices_a_rollback_from_the_oldest_call():
-    newest_first = PlanLoader.steps
+    newest_first = PlanLoader.load_steps
 
     async def oldest_first(planning):
         return (await newest_first(planning))[::-1]
 
-    with mock.patch.object(PlanLoader, "steps", oldest_first):
+    with mock.patch.object(PlanLoader, "load_steps", oldest_first):
         assert any("UNDONE_EARLY" in fault for fault in play("rollback").wrong)

@@ -16,7 +16,7 @@ def random_case(chance):
     tries = Tries(chance.randint(1, 3), *chance.choices(TIMES_MS, k=2), retry_after_ms=chance.choice(TIMES_MS))
     flags = {name: chance.random() < 0.5 for name in FLAGS}
     clocks = {name: chance.choice(TIMES_MS) for name in CLOCKS}
-    return options, rules.Doubt(tries, **flags, **clocks)
+    return options, rules.FinishingInputs(tries, **flags, **clocks)
 
 
 def test_no_step_can_double_an_effect_or_hide_one():
@@ -27,25 +27,25 @@ def test_no_step_can_double_an_effect_or_hide_one():
 
 def checked_action(options, doubt):
     action, until_ms = rules.next_step(options, doubt)
-    may_still_land = doubt.found_nothing_ms < rules.quiet_ms(doubt.tries, options.settle_ms)
-    is_proven_absent = options.has_lookup and not may_still_land and not doubt.runs_here
-    assert action.name not in ("RETRY", "RERUN") or doubt.now_ms >= doubt.tries.retry_after_ms
+    may_still_land = doubt.last_empty_lookup_ms < rules.settled_at_ms(doubt.attempts, options.settle_ms)
+    is_proven_absent = options.has_lookup and not may_still_land and not doubt.is_running_locally
+    assert action.name not in ("RETRY", "RERUN") or doubt.now_ms >= doubt.attempts.retry_after_ms
     match action.name:
         case "RETRY":
-            assert doubt.may_try
+            assert doubt.can_retry
             assert options.is_idempotent
             assert doubt.now_ms - doubt.opened_ms < 24 * 3_600_000
         case "RERUN":
-            assert doubt.may_try
+            assert doubt.can_retry
             assert is_proven_absent
         case "CLOSE":
             assert is_proven_absent or not doubt.has_started
         case "UNDO" | "ASK_A_PERSON":
             assert not options.has_lookup
-            assert not doubt.runs_here
-            assert doubt.now_ms >= rules.lease_end_ms(doubt.tries)
+            assert not doubt.is_running_locally
+            assert doubt.now_ms >= rules.lease_end_ms(doubt.attempts)
         case "WAIT":
-            assert doubt.runs_here or until_ms > doubt.now_ms, "a wait must end, and must not spin"
+            assert doubt.is_running_locally or until_ms > doubt.now_ms, "a wait must end, and must not spin"
         case other:
             assert other == "LOOK"
             assert options.has_lookup
@@ -54,7 +54,7 @@ def checked_action(options, doubt):
 
 def test_the_first_ending_is_final_unless_a_dropped_call_is_taken_back():
     for first, second in product(Ending, repeat=2):
-        tries = rules.end(rules.end(Tries(), first), second)
+        tries = rules.set_outcome(rules.set_outcome(Tries(), first), second)
         is_overruled = first is Ending.DROPPED and second is Ending.TAKEN_BACK
         assert tries.ending is (second if is_overruled else first)
-        assert rules.begin_try(tries, 50_000, 5_000) == rules.renew_lease(tries, 50_000) == tries
+        assert rules.start_attempt(tries, 50_000, 5_000) == rules.renew_lease(tries, 50_000) == tries

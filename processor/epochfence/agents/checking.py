@@ -21,7 +21,7 @@ from epochfence.agents.values.stored_arguments import ASKED, StoredArguments
 from epochfence.agents.values.undo_arguments import Misfit, MisfitConsequence, recover
 from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
 from epochfence.call_view import CallView, State
-from epochfence.calls.call_log import read
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.call_ids import for_business_key
 from epochfence.clients.ledgers import name_in_log
@@ -260,6 +260,6 @@ def _check_old_states(calls: list[_StoredCall], tools: Mapping[str, FencedTool],
         if call is None or answer is None or answer.body is None:
             continue
         try:
-            tools[call.tool].old_state(ledgers.StartEntry.from_fields(read(answer.body)).before)
+            tools[call.tool].old_state(ledgers.StartEntry.from_fields(parse_json_object(answer.body)).before)
         except PersonNeeded as refusal:
             call.misfits.append(Misfit(MisfitConsequence.STOPS, refusal.reason))

@@ -25,7 +25,7 @@ from epochfence.agents.tool_options import (
     tool_of,
 )
 from epochfence.agents.undo_signature import check_callback
-from epochfence.calls.tools import SETTLE_MS, InDoubt, require_in_doubt
+from epochfence.calls.tools import SETTLE_MS, InDoubt, validate_in_doubt
 from epochfence.clients.returned_work import run_to_end
 from epochfence.clients.tool_errors.authorship import note_declaring_package
 from epochfence.clients.tool_errors.classification import is_refusal
@@ -146,7 +146,7 @@ def fenced(
     declared = error_tests(no_effect)
     hidden = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     earlier_names = _earlier_names(was)
-    require_in_doubt(in_doubt)
+    validate_in_doubt(in_doubt)
     if max_attempts is not None and (type(max_attempts) is not int or max_attempts < 1):
         raise UsageError(f"max_attempts is {max_attempts!r:.40}: it must be a whole number from 1, or None")
     if in_doubt == "finish":

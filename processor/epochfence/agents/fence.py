@@ -46,8 +46,8 @@ from epochfence.agents.undo_and_lookup import with_earlier_names
 from epochfence.agents.values.answers import is_convertible
 from epochfence.agents.values.serialization import annotation_of
 from epochfence.calls import Calls, TakenBack
-from epochfence.calls.bounded_close import UNWINDING_S, close_within
-from epochfence.calls.labels import is_of_agent
+from epochfence.calls.bounded_close import UNWIND_TIMEOUT_S, close_within
+from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.monitoring.monitor import Health, Monitor
 from epochfence.calls.runtime import WAIT_TIMEOUT_MS
 from epochfence.calls.turn_order import TurnId
@@ -181,7 +181,7 @@ class Fence(WholeRuns):
             listed = stack.enter_context(ExitStack())
             calls = await stack.enter_async_context(opening)
             fence = cls(CoreHandle(calls, Home(), show_errors=show_errors), agent, declared, owners)
-            listed.callback(fence._monitor.note_closed)
+            listed.callback(fence._monitor.mark_closed)
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
             if any(tool.key is not None for tool in declared.values()):
                 await calls.say_how_long_keys_last()
@@ -482,7 +482,7 @@ class Fence(WholeRuns):
 
     def lacks_tool(self, name_in_log: str) -> bool:
         """Return whether a logged tool name belongs to this agent but matches none of its tools."""
-        return is_of_agent(name_in_log, self._agent) and name_in_log not in self._by_name_in_log()
+        return belongs_to_agent(name_in_log, self._agent) and name_in_log not in self._by_name_in_log()
 
     def _call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
         self._core.require_this_process()
@@ -560,7 +560,7 @@ def _close_started(parts: ExitStack, close_timeout: float | None) -> None:
         return
     limit_wait_at_exit(close_timeout)
     closing = ThreadPool(1, "epochfence-close").submit(parts.close)
-    if wait([closing], close_timeout + 2 * UNWINDING_S).done:
+    if wait([closing], close_timeout + 2 * UNWIND_TIMEOUT_S).done:
         closing.result()
     else:
         log.warning("close_timeout is over, and the fence's event loop does not stop: its work is left to others")

@@ -58,14 +58,14 @@ from epochfence.agents.values.serialization import (
 )
 from epochfence.agents.values.stored_errors import rebuilt_error, stored_error, text_for_model
 from epochfence.calls import BusyError, Calls, Ended, OuterCallEndedError, Request, RunningCall, Tool
-from epochfence.calls.advice.rules import CallFacts
-from epochfence.calls.call_log import read
+from epochfence.calls.advice.rules import AdviceInputs
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.exclusive_runs import RUN_ID, SupersededError
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.run_state import Run
 from epochfence.calls.runtime import Started
-from epochfence.calls.transactions import InnerCall
+from epochfence.calls.transactions import NestedCall
 from epochfence.clients.function_runner import NoEffect, OfLoop, end_of, freeing_slot, needs_thread, records_messages
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Compensating, Failed
@@ -150,12 +150,12 @@ class FencedCall:
         """An exception covered by `no_effect`. The caller receives it instead of NotDone."""
         self._was_awaitable = False
         self._conflict: KeyConflict | None = None
-        self._facts = CallFacts()
+        self._facts = AdviceInputs()
         self._run: Run | None = None
         self.not_done: NotDone | None = None
         self.is_abandoned = self.has_ended = False
         self._transaction = site.transaction if site is not None and site.outer_fence is fence else None
-        self._in_transaction: InnerCall | None = None
+        self._in_transaction: NestedCall | None = None
         self._of_thread = None if self._transaction is None else future_of_this_thread()
         self._waits = self._waits_of_block()
         self._is_waiting_in_home = False
@@ -241,7 +241,7 @@ class FencedCall:
 
     def _unlogged(self) -> list[Any]:
         runs = [] if self._run is None else self._run.chain
-        return [*self._given.unlogged, *(value for run in runs for value in run.unlogged.values())]
+        return [*self._given.unlogged, *(value for run in runs for value in run.unlogged_arguments.values())]
 
     def _request(self, body: Callable[[RunningCall], Any], names: Any) -> Request:
         tool = self.tool
@@ -292,7 +292,7 @@ class FencedCall:
         slot = call.run.slot
         if slot is None or not needs_thread(body):
             # Any slot was only needed for `before`.
-            call.run.free_slot()
+            call.run.release_slot()
             return await self._in_caller(body, call)
         with slot:
             return await self._in_caller(freeing_slot(body, slot), call)
@@ -345,7 +345,7 @@ class FencedCall:
             request.exclusive_run.raise_if_superseded()
         self._started = started = calls.start(request)
         if self._transaction is not None:
-            self._in_transaction = InnerCall(self.tool.name, started.task, partial(_take_back, calls, started))
+            self._in_transaction = NestedCall(self.tool.name, started.task, partial(_take_back, calls, started))
             self._transaction.add(self._in_transaction)
             if self._of_thread is not None:
                 self._transaction.checks_of_callers.add(self._abandon_if_thread_is_forsaken)
@@ -354,7 +354,7 @@ class FencedCall:
         try:
             self._started = await self._core.steps.wait(calls, started)
             self._conflict = started.call.conflict
-            self._facts = started.call.facts
+            self._facts = started.call.advice_inputs
         finally:
             self._is_waiting_in_home = False
             callers[self._key_id] -= 1
@@ -466,7 +466,7 @@ class FencedCall:
         self._run = call.run
         for value in self._given.unlogged:
             for run in call.run.chain:
-                run.unlogged[id(value)] = value
+                run.unlogged_arguments[id(value)] = value
         is_new_run = call.run.is_later_run
         return call_sites.of_tool(self._fence, call, self.tool.name, self._site, is_new_run=is_new_run)
 
@@ -571,7 +571,7 @@ class FencedCall:
         outcome = ended.outcome
         is_own = ended.run is not None
         self.warn_of_conflict()
-        said = read(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
+        said = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
         if isinstance(outcome, Committed) or "refused" in said:
             if isinstance(outcome, Committed) and self._site is not None and self._site.step.repeats:
                 self._site.step.returned.add(what_of(self._given))
@@ -609,7 +609,7 @@ class FencedCall:
         if not self.tool.wraps_coroutine_function or self.is_direct:
             return answer
         assert isinstance(ended.outcome, Committed | Failed), "the call has an answer"
-        was_awaitable = self._was_awaitable or AWAITED in read(ended.outcome.payload)
+        was_awaitable = self._was_awaitable or AWAITED in parse_json_object(ended.outcome.payload)
         return _ready(answer) if was_awaitable else answer
 
     def _raise_for_missing_answer(self, ended: Ended, why: str) -> NoReturn:
@@ -631,18 +631,18 @@ class FencedCall:
         if isinstance(outcome, Committed):
             error = answer_lost(tool.name, outcome)
         elif isinstance(outcome, Failed):
-            error = no_effect(tool.name, outcome, self._why_no_effect(read(outcome.payload)))
+            error = no_effect(tool.name, outcome, self._why_no_effect(parse_json_object(outcome.payload)))
         else:
             error = given_up(tool.name, outcome, self._complete_facts(cause), show_errors=self._core.show_errors)
         error.__cause__ = cause
         return error
 
-    def _complete_facts(self, cause: BaseException | None) -> CallFacts:
+    def _complete_facts(self, cause: BaseException | None) -> AdviceInputs:
         """Combine logged and local details of a failure. They determine the advice given to the model."""
         facts = self._facts
         if self._asked is not None and not self.is_direct:
             # The enclosing tool may pass different arguments on a retry.
-            facts = replace(facts, joins_equal_call=False)
+            facts = replace(facts, deduplicates_repeats=False)
         if isinstance(cause, Exception):
             self._guard_unlogged(cause)
             logs_messages = records_messages(self._core.calls.log.connection)
@@ -722,13 +722,13 @@ class FencedCall:
         if ended is None or isinstance(ended.outcome, Failed):
             return None
         if isinstance(self._started, Started):
-            self._facts = replace(self._started.call.facts, is_ended_by_framework=True)
+            self._facts = replace(self._started.call.advice_inputs, is_cancelled_by_framework=True)
         return self.failure(ended, self.error)
 
 
 def _require_wanted(call: RunningCall) -> None:
     """Check again just before the tool starts, since the caller's event loop may have been blocked for a while."""
-    if call.run.is_unwanted:
+    if call.run.is_obsolete:
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
 

@@ -33,7 +33,7 @@ from epochfence.agents.values.answers import NOT_STORED, stored_answer
 from epochfence.agents.values.model_arguments import InvalidArgumentsError, validated
 from epochfence.agents.values.serialization import Form
 from epochfence.calls import TakenBack
-from epochfence.calls.turn_order import TurnId, digest_of
+from epochfence.calls.turn_order import TurnId, hash_turn_id
 from epochfence.clients.function_runner import in_thread_of
 from epochfence.errors import UsageError, must_be
 
@@ -320,7 +320,7 @@ class ToolLoop:
         kinds = [message.kind for message in messages]
         if self._ids is not None:
             request = max((at for at, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
-            return f"{digest_of(self._conversation, self._ids.turn)} {kinds[request:].count(MessageKind.MODEL)}"
+            return f"{hash_turn_id(self._conversation, self._ids.turn)} {kinds[request:].count(MessageKind.MODEL)}"
         texts = turn and turn.texts()
         key = texts and texts.without_older().salted(self._conversation).request.key
         return f"{key} {kinds.count(MessageKind.MODEL)}"

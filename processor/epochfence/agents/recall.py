@@ -11,7 +11,7 @@ from typing import Any
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import missed_calls
 from epochfence.agents.scope.call_sites import current_conversation
-from epochfence.calls.conversations import with_undo_around
+from epochfence.calls.conversations import attach_parent_undo
 
 RECALL = "recall_call"
 """Notices mention the tool only if the model has a tool with this name."""
@@ -64,4 +64,4 @@ async def _recalled(fence: Fence, conversation: str | None, mark: str) -> str:
     seen = missed_calls.with_mark(await calls.calls_of(conversation), mark)
     if seen is None:
         return "This conversation has no call with this mark."
-    return missed_calls.recalled(await with_undo_around(calls.log, seen), fence._by_name_in_log())
+    return missed_calls.recalled(await attach_parent_undo(calls.log, seen), fence._by_name_in_log())

@@ -27,8 +27,8 @@ from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL
 from epochfence.agents.scope.call_sites import current_model_call
-from epochfence.calls.call_log import TRANSACTION, kind_of
-from epochfence.calls.conversations import opened_before
+from epochfence.calls.call_log import TRANSACTION, parse_call_kind
+from epochfence.calls.conversations import fetch_call_ids_before
 from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError
 from epochfence.compat.agents.placement import KeptHistory
 from epochfence.compat.agents.rewinding import bookmark_at_end
@@ -285,7 +285,7 @@ async def _missed_since(reader: MissedCallsReader, history: History) -> Missed:
         return Missed()
     missed = await reader.for_history(conversation, end, lambda _tool_call_id, _name: False, None)
     # A later turn may have repeated a keyed call. The original must not be rolled back.
-    kept = await opened_before(reader.calls.log, reader.agent, conversation, end)
+    kept = await fetch_call_ids_before(reader.calls.log, reader.agent, conversation, end)
     return replace(missed, calls=[call for call in missed.calls if call.call_id not in kept])
 
 
@@ -311,7 +311,7 @@ def _last_kept(calls: Sequence[ListedCall], missed: Missed) -> str | None:
     for call in calls:
         if call.call_id in lost or call.outer in later or (later and not call.name):
             later.add(call.call_id)
-        elif call.stands and kind_of(call.call_id) != TRANSACTION:
+        elif call.stands and parse_call_kind(call.call_id) != TRANSACTION:
             kept = call.call_id
     return kept
 

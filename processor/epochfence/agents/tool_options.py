@@ -15,7 +15,7 @@ from epochfence.agents.values.parameters import ToolParameters
 from epochfence.agents.values.serialization import Form, StoredValue, ValueChangedError, json_form, secrets_in
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.undo_arguments import MisfitConsequence, undo_arguments
-from epochfence.calls.call_log import read
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.tool_errors.declaration import ErrorTest, NoEffectDeclaration
@@ -224,7 +224,7 @@ class FencedTool:
                 parameters=", ".join(assumed),
                 what_to_do="if a default has changed since, check the undos of the older calls",
             )
-        answer = read(effect.answer)
+        answer = parse_json_object(effect.answer)
         result = json_form(answer.get("returned"), answer.get("shape"))
         return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
 
@@ -241,7 +241,7 @@ class FencedTool:
 
     def old_state(self, body: bytes | None) -> Any:
         """Deserialize the stored `before` value. Raises PersonNeeded if the current types would alter it."""
-        stored = read(body)
+        stored = parse_json_object(body)
         if not stored:
             return None
         try:

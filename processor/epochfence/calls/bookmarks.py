@@ -11,43 +11,48 @@ from typing import Self
 
 from epochfence.clients.ledgers import LedgerHead
 
-_NUMBERS = re.compile("[0-9]{1,18}(/p?[0-9]{1,18})*")
+_POSITIONS_PATTERN = re.compile("[0-9]{1,18}(/p?[0-9]{1,18})*")
 
 
 @dataclass
 class Bookmark:
     """A read position, plus the earlier entries to revisit. All values are 1-based ledger positions."""
 
-    seen: int = 0
-    untold: list[int] = field(default_factory=list)
+    seen_count: int = 0
+    unreported: list[int] = field(default_factory=list)
     """Entries whose calls were still open. They are reported once they complete or are escalated."""
-    without_end: list[int] = field(default_factory=list)
+    awaiting_outcome: list[int] = field(default_factory=list)
     """Entries whose calls were reported in an interim state. They are reported again on completion."""
 
     @classmethod
-    def of(cls, text: str | None, head: LedgerHead) -> Self:
+    def parse(cls, text: str | None, head: LedgerHead) -> Self:
         """Parse a stored bookmark. Return an empty one if `text` is invalid or belongs to another ledger."""
-        ledger, _, numbers = str(text).partition("/")
-        if ledger != _ledger_of(head) or not _NUMBERS.fullmatch(numbers):
+        ledger_id, _, positions = str(text).partition("/")
+        if ledger_id != _format_ledger_id(head) or not _POSITIONS_PATTERN.fullmatch(positions):
             return cls()
-        seen, *more = numbers.split("/")
-        bookmark = cls(min(int(seen), head.count))
-        for number in more:
-            listed = bookmark.without_end if number.startswith("p") else bookmark.untold
-            listed.append(min(int(number.removeprefix("p")), head.count))
+        seen_count, *pending = positions.split("/")
+        bookmark = cls(min(int(seen_count), head.count))
+        for position in pending:
+            target_list = bookmark.awaiting_outcome if position.startswith("p") else bookmark.unreported
+            target_list.append(min(int(position.removeprefix("p")), head.count))
         return bookmark
 
-    def text(self, head: LedgerHead) -> str:
+    def format(self, head: LedgerHead) -> str:
         """Serialize the bookmark for storage.
 
         `1a2b3c4d-17/9/4/p6` means: ledger `1a2b3c4d-17`, 9 entries seen, entry 4 unreported, entry 6 awaiting its
         outcome.
         """
-        parts = [_ledger_of(head), self.seen, *self.untold, *(f"p{number}" for number in self.without_end)]
+        parts = [
+            _format_ledger_id(head),
+            self.seen_count,
+            *self.unreported,
+            *(f"p{position}" for position in self.awaiting_outcome),
+        ]
         return "/".join(map(str, parts))
 
 
-def _ledger_of(head: LedgerHead) -> str:
+def _format_ledger_id(head: LedgerHead) -> str:
     """Identify a ledger by a checksum of its name and by its incarnation.
 
     The checksum detects a history copied to another conversation. The incarnation detects a ledger that expired and

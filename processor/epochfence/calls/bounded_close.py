@@ -13,22 +13,22 @@ from epochfence.calls.runtime import Calls
 from epochfence.system.abandoned_tasks import abandon
 from epochfence.system.thread_pool import limit_wait_at_exit
 
-UNWINDING_S = 0.5
+UNWIND_TIMEOUT_S = 0.5
 """How long abandoned tasks get to unwind."""
 
 
-async def close_within(seconds: float, parts: AsyncExitStack, calls: Calls, monitor: Monitor) -> None:
+async def close_within(timeout_s: float, exit_stack: AsyncExitStack, runtime: Calls, monitor: Monitor) -> None:
     """Close `exit_stack`. Abandon the remaining work at the timeout, or immediately if cancelled."""
-    limit_wait_at_exit(seconds)
-    calls.plan_close(round(seconds * 1000))
-    closing = asyncio.create_task(parts.aclose())
+    limit_wait_at_exit(timeout_s)
+    runtime.plan_close(round(timeout_s * 1000))
+    close_task = asyncio.create_task(exit_stack.aclose())
     try:
-        await asyncio.wait([closing], timeout=seconds)
+        await asyncio.wait([close_task], timeout=timeout_s)
     finally:
-        if not closing.done():
-            monitor.note_close_timeout()
-            tasks = [*calls.tasks, closing]
+        if not close_task.done():
+            monitor.log_close_timeout()
+            tasks = [*runtime.tasks, close_task]
             abandon(tasks)
-            await asyncio.wait(tasks, timeout=UNWINDING_S)
-        if closing.done() and not closing.cancelled():
-            closing.result()
+            await asyncio.wait(tasks, timeout=UNWIND_TIMEOUT_S)
+        if close_task.done() and not close_task.cancelled():
+            close_task.result()

@@ -8,8 +8,8 @@ the result wins, the call is *kept*: it counts as a success and must be rolled b
 import asyncio
 from contextlib import aclosing
 
-from epochfence.calls.call_log import CallLog, Opened, Standing, is_over, known, ref_of
-from epochfence.calls.finishing.tries_ledger import TriesLedger
+from epochfence.calls.call_log import CallLog, CallState, OpenedState, is_settled, require_known, to_call_ref
+from epochfence.calls.finishing.tries_ledger import AttemptLedger
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Permit
 from epochfence.clients.round_trip import new_id
@@ -20,34 +20,36 @@ from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 
 
-async def give_up(calls: CallLog, state: Opened, call: ToolCall) -> Standing:
+async def abort_call(call_log: CallLog, state: OpenedState, call: ToolCall) -> CallState:
     """Block further attempts and trigger the undo. Return the new state, which is a success if the result won."""
-    if is_finishing(call.labels) and not isinstance(state, Committed | Failed) and not is_over(state):
-        ledger = TriesLedger(calls, ref_of(state), Tries(runs_until_ms=FIRST_LEASE))
-        was_in_doubt = (await ledger.read()).tries.ending is None
-        tries = await ledger.end(Ending.TAKEN_BACK)
-        if tries.ending is Ending.KEPT:
-            return await _wait_until_kept(calls, call.call_id)
+    if is_finishing(call.labels) and not isinstance(state, Committed | Failed) and not is_settled(state):
+        ledger = AttemptLedger(call_log, to_call_ref(state), Tries(runs_until_ms=FIRST_LEASE))
+        was_in_doubt = (await ledger.read()).attempts.ending is None
+        attempts = await ledger.set_outcome(Ending.TAKEN_BACK)
+        if attempts.ending is Ending.KEPT:
+            return await _wait_until_kept(call_log, call.call_id)
         if was_in_doubt and isinstance(state, Compensating) and state.epoch < call.max_epochs:
-            return await _cancel_live_epoch(calls, state)
+            return await _cancel_live_epoch(call_log, state)
     if isinstance(state, Permit):
-        return known(await calls.planner.cancel(call.call_id))
+        return require_known(await call_log.planner.cancel(call.call_id))
     return state
 
 
-async def _cancel_live_epoch(calls: CallLog, state: Compensating) -> Standing:
+async def _cancel_live_epoch(call_log: CallLog, state: Compensating) -> CallState:
     """Send a cancellation. Its decision wakes everyone waiting for the result, and shows users the abort."""
-    now_ms = calls.connection.now_ms()
-    cancel = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, Cause.CANCELLED, calls.source, now_ms)
-    with CallHistory(calls.connection, state.call_id, with_reason=False) as history:
-        return known(await history.ask(cancel, calls.answer_timeout_ms))
+    now_ms = call_log.connection.now_ms()
+    timeout_event = Timeout(
+        new_id(), state.call_id, state.epoch, state.incarnation, Cause.CANCELLED, call_log.source, now_ms
+    )
+    with CallHistory(call_log.connection, state.call_id, with_reason=False) as history:
+        return require_known(await history.ask(timeout_event, call_log.answer_timeout_ms))
 
 
-async def _wait_until_kept(calls: CallLog, call_id: str) -> Standing:
+async def _wait_until_kept(call_log: CallLog, call_id: str) -> CallState:
     """Wait for a replica to close a call that the attempt ledger has already marked as kept."""
-    until_s = asyncio.get_running_loop().time() + calls.answer_timeout_ms / 1000
-    async with aclosing(calls.states(call_id, until_s)) as states:
+    deadline_s = asyncio.get_running_loop().time() + call_log.answer_timeout_ms / 1000
+    async with aclosing(call_log.watch_states(call_id, deadline_s)) as states:
         async for state in states:
-            if state is not None and is_over(state):
+            if state is not None and is_settled(state):
                 return state
     raise ClusterError(f"call {call_id!r} has got a late answer, and no agent has closed it yet. Ask again")

@@ -14,10 +14,10 @@ calls blocked on a busy resource cannot exhaust the tool's threads.
 import asyncio
 from contextlib import aclosing
 
-from epochfence.calls.call_log import is_over
-from epochfence.calls.open_calls import as_target, target_of
+from epochfence.calls.call_log import is_settled
+from epochfence.calls.open_calls import compute_target, hash_target
 from epochfence.calls.request import Request, Services
-from epochfence.calls.resources import BusyError, Free, ResourceWait
+from epochfence.calls.resources import BusyError, FreeResource, ResourceWait
 from epochfence.clients.outcomes import Escalated
 from epochfence.logger import Log
 from epochfence.protocol.conventions.ledgers import as_label
@@ -40,22 +40,22 @@ class EarlierCallWait:
 
     def __init__(self, services: Services, request: Request) -> None:
         self._services = services
-        self._calls = services.calls
-        self._unfinished = services.unfinished
+        self._call_log = services.call_log
+        self._open_calls = services.open_calls
         self._request = request
-        self._until_current = services.until_current
+        self._wait_until_current = services.wait_until_current
         self._resource_wait = ResourceWait(
-            services.resources, request.resources, request.outer, self._unfinished.is_in_flight, services.spawn
+            services.resources, request.resources, request.outer, self._open_calls.is_in_flight, services.spawn
         )
-        self.follows_an_undo = False
+        self.follows_undo = False
         """Whether the request waited for a duplicate call's undo."""
         self._slot: Slot | None = None
         self._is_overloaded = False
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Leave the resource queues and release the thread slot."""
-        self._resource_wait.leave()
-        self.free_slot()
+        self._resource_wait.leave_queues()
+        self.release_slot()
 
     def hand_over_slot(self) -> Slot | None:
         """Give the slot to the first attempt, which may outlive the request."""
@@ -63,110 +63,112 @@ class EarlierCallWait:
         self._slot = None
         return slot
 
-    def free_slot(self) -> None:
+    def release_slot(self) -> None:
         if (slot := self.hand_over_slot()) is not None:
             slot.release()
 
-    async def admit(self, call_id: str, until_s: float | None) -> list[Free] | None:
+    async def admit(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
         """Return the free resources once the call is unblocked and has a slot. Raise BusyError at the deadline.
 
         Without a deadline, return None instead of waiting. Also return None after waiting for a slot: the caller must
         check everything again, since another replica may even have made the call meanwhile.
         """
-        if self._is_overloaded and until_s is not None:
+        if self._is_overloaded and deadline_s is not None:
             log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
             raise OverloadedError
-        free = await self._wait_for_earlier_calls(call_id, until_s)
-        if free is None:
-            self.free_slot()
+        free_resources = await self._wait_for_earlier_calls(call_id, deadline_s)
+        if free_resources is None:
+            self.release_slot()
             return None
         self._slot = self._slot or self._services.request_slot(self._request, is_retry=False)
         if self._slot is None or self._slot.is_held:
-            return free
-        if until_s is None:
-            self.free_slot()
+            return free_resources
+        if deadline_s is None:
+            self.release_slot()
         else:
-            self._is_overloaded = not await self._wait_for_slot(self._slot, until_s)
+            self._is_overloaded = not await self._wait_for_slot(self._slot, deadline_s)
         return None
 
-    async def _wait_for_slot(self, slot: Slot, until_s: float) -> bool:
+    async def _wait_for_slot(self, slot: Slot, deadline_s: float) -> bool:
         """Return whether the slot was acquired. Stop early if the backend is stalled after a full tool timeout."""
-        timeout_s = left_s = self._request.tool.timeout_ms / 1000
-        while not await slot.wait(min(timeout_s, left_s)):
-            left_s = until_s - asyncio.get_running_loop().time()
-            if left_s <= 0 or slot.is_behind_a_stall:
+        timeout_s = remaining_s = self._request.tool.timeout_ms / 1000
+        while not await slot.wait(min(timeout_s, remaining_s)):
+            remaining_s = deadline_s - asyncio.get_running_loop().time()
+            if remaining_s <= 0 or slot.is_behind_a_stall:
                 return False
         return True
 
-    async def _wait_for_earlier_calls(self, call_id: str, until_s: float | None) -> list[Free] | None:
-        if self._request.alone_on and not await self._wait_until_alone(call_id, until_s):
+    async def _wait_for_earlier_calls(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
+        if self._request.alone_on and not await self._wait_for_exclusive_targets(call_id, deadline_s):
             return None
         if self._request.resources or self._request.alone_on:
-            return await self._resource_wait.take(call_id, until_s)
-        while (earlier := await self._equal_call_in_the_way(call_id)) is not None:
-            if until_s is None:
+            return await self._resource_wait.wait_for_all(call_id, deadline_s)
+        while (blocker_id := await self._find_blocking_duplicate(call_id)) is not None:
+            if deadline_s is None:
                 return None
-            await self._wait_for_last_undo(earlier, until_s)
+            await self._wait_until_settled(blocker_id, deadline_s)
         return []
 
-    async def _wait_until_alone(self, call_id: str, until_s: float | None) -> bool:
+    async def _wait_for_exclusive_targets(self, call_id: str, deadline_s: float | None) -> bool:
         """Wait until no other unfinished call has one of the `alone_on` targets. Local calls queue in order.
 
         Raise BusyError at the deadline. Without a deadline, return False instead of waiting.
         """
-        targets = [as_target(self._request.tool, named) for named in self._request.alone_on]
+        targets = [hash_target(self._request.tool, value) for value in self._request.alone_on]
         scope, digest = targets[0]
-        if not await self._resource_wait.join((digest.hex(), scope), until_s):
+        if not await self._resource_wait.join((digest.hex(), scope), deadline_s):
             return False
         while True:
-            await self._until_current()
-            unfinished = [other for target in targets for other in self._unfinished.with_target(target)]
-            earlier = [other for other in unfinished if other != call_id]
-            if not earlier:
+            await self._wait_until_current()
+            unfinished_ids = [other_id for target in targets for other_id in self._open_calls.find_by_target(target)]
+            blocker_ids = [other_id for other_id in unfinished_ids if other_id != call_id]
+            if not blocker_ids:
                 return True
-            if until_s is None:
+            if deadline_s is None:
                 return False
-            await self._wait_for_last_undo(earlier[0], until_s)
+            await self._wait_until_settled(blocker_ids[0], deadline_s)
 
-    async def _equal_call_in_the_way(self, call_id: str) -> str | None:
-        target = target_of(self._request.tool, self._request.arguments, self._request.target)
+    async def _find_blocking_duplicate(self, call_id: str) -> str | None:
+        target = compute_target(self._request.tool, self._request.arguments, self._request.target)
         if target is not None or self._request.tool.finishes:
-            await self._until_current()
-        for other in self._unfinished.with_target(target):
-            if other != call_id and await self._is_in_the_way(other):
-                return other
+            await self._wait_until_current()
+        for other_id in self._open_calls.find_by_target(target):
+            if other_id != call_id and await self._is_blocking(other_id):
+                return other_id
         return None
 
-    async def _is_in_the_way(self, call_id: str) -> bool:
+    async def _is_blocking(self, call_id: str) -> bool:
         """Return whether this request must wait for a duplicate call.
 
         It must if the duplicate is aborted or overdue, or is open in the same conversation in another process, which
         may have died.
         """
-        call = self._unfinished.calls.get(call_id)
+        call = self._open_calls.calls.get(call_id)
         if call is None or call.given_up_ms is not None:
             return True
-        run = self._unfinished.runs.get(call_id)
+        run = self._open_calls.runs.get(call_id)
         if run is not None:
-            return run.is_given_up
-        if self._calls.now_ms() >= (call.opened_ms or 0) + call.timeouts_ms[0]:
+            return run.is_aborted
+        if self._call_log.now_ms() >= (call.opened_ms or 0) + call.timeouts_ms[0]:
             return True
-        opening = await self._calls.tool_call(call_id, call.token.incarnation)
+        tool_call = await self._call_log.fetch_tool_call(call_id, call.token.incarnation)
         conversation = self._request.conversation
-        return conversation is not None and opening.labels.get(CONVERSATION) == as_label(conversation)
+        return conversation is not None and tool_call.labels.get(CONVERSATION) == as_label(conversation)
 
-    async def _wait_for_last_undo(self, call_id: str, until_s: float) -> None:
+    async def _wait_until_settled(self, call_id: str, deadline_s: float) -> None:
         """Wait for a call to settle. If its tool runs locally, wait for that first: its result triggers a new undo."""
-        run = self._unfinished.runs.get(call_id)
-        if run is not None and run.task is not None and run.is_at_work:
-            await asyncio.wait([run.task], timeout=max(until_s - asyncio.get_running_loop().time(), 0))
-        async with aclosing(self._calls.states(call_id, until_s)) as states:
+        run = self._open_calls.runs.get(call_id)
+        if run is not None and run.task is not None and run.is_running:
+            await asyncio.wait([run.task], timeout=max(deadline_s - asyncio.get_running_loop().time(), 0))
+        async with aclosing(self._call_log.watch_states(call_id, deadline_s)) as states:
             async for state in states:
                 # A refused undo is not retried, so there is nothing more to wait for.
-                if is_over(state) or (isinstance(state, Escalated) and await self._calls.refusal(state)):
+                if is_settled(state) or (
+                    isinstance(state, Escalated) and await self._call_log.fetch_undo_refusal(state)
+                ):
                     break
             else:
-                if call_id in self._unfinished.calls:
+                if call_id in self._open_calls.calls:
                     raise BusyError(call_id)
-        self._unfinished.drop_target(call_id)
-        self.follows_an_undo = True
+        self._open_calls.drop_target(call_id)
+        self.follows_undo = True

@@ -19,7 +19,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Any, Final
 
-from epochfence.calls.call_log import CallLog, Numbered, TypedLedger
+from epochfence.calls.call_log import CallLog, LedgerRecord, TypedLedger
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
@@ -28,9 +28,11 @@ from epochfence.protocol.conventions.ledgers import CallRequested, ConversationE
 
 RUN_ID: Final = "run"
 """The field of a request entry that holds the id of its exclusive run."""
-OPENING_WAIT_S: Final = 10.0
+CALL_OPEN_TIMEOUT_S: Final = 10.0
 
-_SUPERSEDED = "this run is superseded: a newer exclusive run of its conversation, or a rollback after a turn, has begun"
+_SUPERSEDED_MESSAGE = (
+    "this run is superseded: a newer exclusive run of its conversation, or a rollback after a turn, has begun"
+)
 
 
 class SupersededError(EpochfenceError):
@@ -49,38 +51,44 @@ def find_new_owner(entry: ConversationEntry, agent: str) -> str | None:
     return entry.run if isinstance(entry, TurnMark) else None
 
 
-def drop_refused_requests(
-    entries: Iterable[Numbered[ConversationEntry]], agent: str, owner: str | None = None
-) -> Iterator[Numbered[ConversationEntry]]:
+def drop_superseded_requests(
+    records: Iterable[LedgerRecord[ConversationEntry]], agent: str, owner_id: str | None = None
+) -> Iterator[LedgerRecord[ConversationEntry]]:
     """Skip requests made by an already superseded run. `owner_id` is the owner before `records`, if known."""
-    for numbered in entries:
-        owner = find_new_owner(numbered.entry, agent) or owner
-        if owner is None or _find_requester(numbered.entry, agent) in (None, owner):
-            yield numbered
+    for record in records:
+        owner_id = find_new_owner(record.entry, agent) or owner_id
+        if owner_id is None or _get_requesting_run_id(record.entry, agent) in (None, owner_id):
+            yield record
 
 
-def _find_requester(entry: ConversationEntry, agent: str) -> str | None:
+def _get_requesting_run_id(entry: ConversationEntry, agent: str) -> str | None:
     return entry.note.get(RUN_ID) if isinstance(entry, CallRequested) and entry.agent == agent else None
 
 
-async def read_valid_entries(
-    ledger: TypedLedger[ConversationEntry], head: LedgerHead, after: int, agent: str, reader: "ExclusiveRun | None"
-) -> list[Numbered[ConversationEntry]]:
+async def read_valid_records(
+    ledger: TypedLedger[ConversationEntry],
+    head: LedgerHead,
+    after: int,
+    agent: str,
+    exclusive_run: "ExclusiveRun | None",
+) -> list[LedgerRecord[ConversationEntry]]:
     """Return the records after position `after`, without the requests of already superseded runs.
 
     Those requests never ran, but could be credited with the result of a call that has the same id.
     """
-    entries = await ledger.entries(head, after)
-    if all(_find_requester(numbered.entry, agent) in (None, reader and reader.id) for numbered in entries):
-        return entries
+    records = await ledger.read_records(head, after)
+    if all(
+        _get_requesting_run_id(record.entry, agent) in (None, exclusive_run and exclusive_run.id) for record in records
+    ):
+        return records
     # Other runs have requests in this range, so find who owned the conversation at its start.
-    owner = None
-    older: Any = ledger.newest_first(head)
-    async with aclosing(older):
-        async for numbered in older:
-            if numbered.number <= after and (owner := find_new_owner(numbered.entry, agent)):
+    owner_id = None
+    newest_first: Any = ledger.iter_newest_first(head)
+    async with aclosing(newest_first):
+        async for record in newest_first:
+            if record.number <= after and (owner_id := find_new_owner(record.entry, agent)):
                 break
-    return list(drop_refused_requests(entries, agent, owner))
+    return list(drop_superseded_requests(records, agent, owner_id))
 
 
 class ExclusiveRun:
@@ -90,59 +98,59 @@ class ExclusiveRun:
         self.id = new_id()
         self.conversation: str | None = None
         """None until the run has begun."""
-        self._calls: CallLog | None = None
+        self._call_log: CallLog | None = None
         self._agent = ""
-        self._checked: LedgerHead | None = None
+        self._checked_head: LedgerHead | None = None
         """The newest head at which the run was not superseded."""
         self._is_superseded = False
-        self._beginning = asyncio.Lock()
+        self._begin_lock = asyncio.Lock()
 
     @property
     def _ledger(self) -> TypedLedger[ConversationEntry]:
-        assert self._calls is not None, "the run has begun"
+        assert self._call_log is not None, "the run has begun"
         assert self.conversation is not None
-        return self._calls.ledger(ledgers.conversation(self.conversation))
+        return self._call_log.ledger(ledgers.conversation(self.conversation))
 
     def has_begun_in(self, calls: CallLog) -> bool:
         """Return whether `begin` was called with this log, and therefore by the same `Fence`."""
-        return self._calls is calls
+        return self._call_log is calls
 
     async def begin(self, calls: CallLog, conversation: str, mark: TurnMark) -> LedgerHead | None:
         """Append the run's mark and return the ledger's head, or None if the run has already started."""
-        async with self._beginning:
-            if self._checked is not None:
+        async with self._begin_lock:
+            if self._checked_head is not None:
                 return None
             ledger = calls.ledger(ledgers.conversation(conversation))
             head = await ledger.append(replace(mark, run=self.id)) or await ledger.require_head("exclusive=True")
             self._agent = mark.agent
-            self._checked = head
-            self._calls = calls
+            self._checked_head = head
+            self._call_log = calls
             self.conversation = conversation
             return head
 
     def raise_if_superseded(self) -> None:
         """Raise SupersededError if an earlier `check` did. Thread-safe, and does no I/O."""
         if self._is_superseded:
-            raise SupersededError(_SUPERSEDED)
+            raise SupersededError(_SUPERSEDED_MESSAGE)
 
     async def check(self, head: LedgerHead | None = None) -> LedgerHead:
         """Raise SupersededError if the run is superseded at `head`. A missing or foreign head is fetched instead."""
-        assert self._checked is not None, "the run has begun"
-        if head is None or head.name != self._checked.name:
+        assert self._checked_head is not None, "the run has begun"
+        if head is None or head.name != self._checked_head.name:
             head = await self._ledger.require_head("exclusive=True")
-        is_same_ledger = head.incarnation == self._checked.incarnation
-        for numbered in await self._ledger.entries(head, self._checked.count if is_same_ledger else 0):
-            if find_new_owner(numbered.entry, self._agent) not in (None, self.id):
+        is_same_ledger = head.incarnation == self._checked_head.incarnation
+        for record in await self._ledger.read_records(head, self._checked_head.count if is_same_ledger else 0):
+            if find_new_owner(record.entry, self._agent) not in (None, self.id):
                 self._is_superseded = True
-                raise SupersededError(_SUPERSEDED)
-        if head.count > self._checked.count or not is_same_ledger:
-            self._checked = head
+                raise SupersededError(_SUPERSEDED_MESSAGE)
+        if head.count > self._checked_head.count or not is_same_ledger:
+            self._checked_head = head
         return head
 
     async def append_if_current(self, mark: TurnMark) -> LedgerHead:
         """Append `mark` atomically, or raise SupersededError. A late mark would misrepresent the newer run's turn."""
-        assert self._checked is not None, "the run has begun"
+        assert self._checked_head is not None, "the run has begun"
         while True:
-            head = await self.check(await self._ledger.append(mark, expect=self._checked.count))
+            head = await self.check(await self._ledger.append(mark, expect=self._checked_head.count))
             if head.accepted or head.closed:
                 return head

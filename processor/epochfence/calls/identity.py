@@ -16,7 +16,7 @@ from collections.abc import Callable, Hashable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
-from epochfence.calls.call_log import CallLog, Standing, is_absent
+from epochfence.calls.call_log import CallLog, CallState, has_no_effect
 from epochfence.clients import call_ids
 from epochfence.clients.outcomes import Cancelled
 from epochfence.clients.round_trip import CallConflictError
@@ -28,16 +28,16 @@ from epochfence.protocol.events import ToolCall
 
 log = Log()
 
-KEEP_KEY_MS = 400 * 24 * 3600 * 1000
+KEY_RETENTION_MS = 400 * 24 * 3600 * 1000
 """How long a key's run number is retained, so that the key does not fall back to an old idempotency key."""
 
 IsSame = Callable[[ToolCall], bool]
 """Return whether a stored ToolCall is this call, even though its bytes differ."""
-DoubtAbout = Callable[[ToolCall], Exception | None]
+AmbiguityCheck = Callable[[ToolCall], Exception | None]
 """Return an error if it is unclear whether a stored ToolCall is this call, otherwise None."""
 
 
-def again_id(first_id: str, number: int) -> str:
+def build_run_id(first_id: str, number: int) -> str:
     """Return the call_id of run `number`, counting from 0."""
     if number:
         return call_ids.for_business_key("again", first_id, str(number))
@@ -66,18 +66,18 @@ class Identity:
         is_same: IsSame = lambda _: False,
         changed_id: str | None = None,
         earlier: Iterable[str] = (),
-        doubt_about: DoubtAbout = lambda _: None,
+        doubt_about: AmbiguityCheck = lambda _: None,
     ) -> None:
         self.first_id = call_id or call_ids.mint()
         self.is_minted = not call_id
         self._is_same = is_same
-        self._doubt_about = doubt_about
-        self._changed_id = changed_id
-        self._earlier = [one for one in earlier if one != call_id]
+        self._check_ambiguity = doubt_about
+        self._fallback_id = changed_id
+        self._earlier_ids = [earlier_id for earlier_id in earlier if earlier_id != call_id]
 
     def run_id(self, number: int) -> str:
         """Return the call_id of run `number`, counting from 0."""
-        return again_id(self.first_id, number)
+        return build_run_id(self.first_id, number)
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
         """Return the lock to hold from `choose` until `opened` or `is_ours`."""
@@ -85,39 +85,42 @@ class Identity:
 
     async def choose(self, calls: CallLog) -> None:
         """Set `first_id` to the call_id that is tried next."""
-        while self._earlier:
-            earlier = self._earlier.pop(0)
-            if await calls.state(earlier) is not None:
-                self.first_id = earlier
-                self._earlier = []
+        while self._earlier_ids:
+            earlier_id = self._earlier_ids.pop(0)
+            if await calls.fetch_state(earlier_id) is not None:
+                self.first_id = earlier_id
+                self._earlier_ids = []
 
     def opened(self, tool: str, *, is_new: bool) -> None:
         """Confirm `first_id` as this call's id. `is_new` is True if this request opened the call."""
 
-    async def is_ours(self, calls: CallLog, state: Standing) -> bool:
+    async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return whether the existing call at `first_id` is this call. If not, call `choose` again."""
         if isinstance(state, Cancelled):
             return True
-        call = await calls.tool_call(self.first_id, state.incarnation)
+        call = await calls.fetch_tool_call(self.first_id, state.incarnation)
         if self._is_same(call):
             return True
-        if self._changed_id is None:
+        if self._fallback_id is None:
             raise CallConflictError(
                 f"call {self.first_id!r} already exists with another tool or other arguments", state
             )
-        doubt = await self._first_doubt(calls, [call])
-        if doubt is not None:
-            raise doubt
-        self.first_id = self._changed_id
-        self._changed_id = None
+        error = await self._find_ambiguity_error(calls, [call])
+        if error is not None:
+            raise error
+        self.first_id = self._fallback_id
+        self._fallback_id = None
         return False
 
-    async def _first_doubt(self, calls: CallLog, others: Iterable[ToolCall]) -> Exception | None:
+    async def _find_ambiguity_error(self, call_log: CallLog, candidates: Iterable[ToolCall]) -> Exception | None:
         """Return the error for the first candidate that may be this call and may have an effect."""
-        for call in others:
-            doubt = self._doubt_about(call)
-            if doubt is not None and await standing_run(calls, partial(again_id, call.call_id)) is not None:
-                return doubt
+        for call in candidates:
+            error = self._check_ambiguity(call)
+            if (
+                error is not None
+                and await find_run_with_effect(call_log, partial(build_run_id, call.call_id)) is not None
+            ):
+                return error
         return None
 
     @property
@@ -153,64 +156,66 @@ class Key(Identity):
     ) -> None:
         self.differences = differences
         self.refuses_conflicts = refuses_conflicts
-        self._legacy = list(legacy)
+        self._legacy_ids = list(legacy)
         self._is_legacy = is_legacy
-        super().__init__(call_id, earlier=[*earlier, *self._legacy])
+        super().__init__(call_id, earlier=[*earlier, *self._legacy_ids])
         self._run_id = run_id
         self.step = step
 
     def run_id(self, number: int) -> str:
         """Return the call_id of run `number`, counting from 0."""
-        return (self._run_id or partial(again_id, self.first_id))(number)
+        return (self._run_id or partial(build_run_id, self.first_id))(number)
 
     async def choose(self, calls: CallLog) -> None:
         """Switch to the first earlier id that has a run with a possible effect, if any."""
-        earlier_ids = self._earlier
-        self._earlier = []
+        earlier_ids = self._earlier_ids
+        self._earlier_ids = []
         if not earlier_ids:
             return
-        runs = await asyncio.gather(*(standing_run(calls, partial(again_id, each)) for each in earlier_ids))
-        standing = [call_id for call_id, run in zip(earlier_ids, runs, strict=True) if run is not None]
-        for call_id in standing:
-            if call_id not in self._legacy or await self._has_legacy_opening(calls, call_id):
+        runs = await asyncio.gather(
+            *(find_run_with_effect(calls, partial(build_run_id, earlier_id)) for earlier_id in earlier_ids)
+        )
+        ids_with_effect = [call_id for call_id, run in zip(earlier_ids, runs, strict=True) if run is not None]
+        for call_id in ids_with_effect:
+            if call_id not in self._legacy_ids or await self._is_legacy_call(calls, call_id):
                 self.first_id = call_id
                 return
 
-    async def _has_legacy_opening(self, calls: CallLog, call_id: str) -> bool:
-        state = await calls.state(call_id)
+    async def _is_legacy_call(self, call_log: CallLog, call_id: str) -> bool:
+        state = await call_log.fetch_state(call_id)
         if state is None or isinstance(state, Cancelled):
             return False
-        return self._is_legacy(await calls.tool_call(call_id, state.incarnation))
+        return self._is_legacy(await call_log.fetch_tool_call(call_id, state.incarnation))
 
-    async def is_ours(self, calls: CallLog, state: Standing) -> bool:
+    async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return True: the key alone identifies the call."""
         return True
 
 
-async def standing_run(calls: CallLog, run_id: Callable[[int], str], number: int = 0) -> Standing | None:
+async def find_run_with_effect(call_log: CallLog, run_id: Callable[[int], str], number: int = 0) -> CallState | None:
     """Return the state of the first run, from `number` on, that may have had an effect, or None."""
-    while is_absent(state := await calls.state(run_id(number))):
+    while has_no_effect(state := await call_log.fetch_state(run_id(number))):
         number += 1
     return state
 
 
-async def newest_run(calls: CallLog, first_id: str) -> int:
+async def fetch_newest_run(call_log: CallLog, first_id: str) -> int:
     """Return a key's newest run number. No earlier run has an effect."""
-    newest = await calls.ledger(ledgers.key(first_id)).read_newest()
+    newest = await call_log.ledger(ledgers.key(first_id)).fetch_newest_entry()
     if newest is None:
         return 0
     return newest.number
 
 
-async def raise_newest_run(calls: CallLog, first_id: str, number: int) -> int:
+async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> int:
     """Raise a key's stored run number to at least `number`, and return the resulting value."""
-    runs = calls.ledger(ledgers.key(first_id))
-    while (head := await runs.head(keep_ms=KEEP_KEY_MS)) is not None:
-        newest = await runs.newest(head)
+    ledger = call_log.ledger(ledgers.key(first_id))
+    while (head := await ledger.fetch_head(keep_ms=KEY_RETENTION_MS)) is not None:
+        newest = await ledger.read_newest_record(head)
         if newest is not None and newest.entry.number >= number:
             return newest.entry.number
-        entered = await runs.append(NewestRun(number), expect=head.count, keep_ms=KEEP_KEY_MS)
-        if entered is None or entered.accepted:
+        response = await ledger.append(NewestRun(number), expect=head.count, keep_ms=KEY_RETENTION_MS)
+        if response is None or response.accepted:
             break
     return number
 
@@ -218,7 +223,7 @@ async def raise_newest_run(calls: CallLog, first_id: str, number: int) -> int:
 # ---- the calls of a step --------------------------------------------------------------------------------------------
 
 
-class Slots:
+class StepSlots:
     """Assigns numbered slots to the calls in one attempt of a step. `slot_id` maps a slot to its call_id.
 
     A call takes the first unmatched slot that holds an identical call from an earlier attempt, or else the first free
@@ -228,42 +233,42 @@ class Slots:
     With `merges_duplicates`, identical calls within one attempt share a slot.
     """
 
-    def __init__(self, slot_id: Callable[[int], str], name: str, *, repeats: bool) -> None:
+    def __init__(self, slot_id: Callable[[int], str], name: str, *, merges_duplicates: bool) -> None:
         self.slot_id = slot_id
         self.name = name
-        self.repeats = repeats
+        self.merges_duplicates = merges_duplicates
         self.lock = asyncio.Lock()
         self.used: set[int] = set()
         self.first_free = 0
-        self.asked: dict[Hashable, int] = {}
+        self.slot_by_fingerprint: dict[Hashable, int] = {}
         """The slots assigned in this attempt."""
-        self.others: dict[int, ToolCall] = {}
+        self.unmatched_calls: dict[int, ToolCall] = {}
         """By slot, the calls from earlier attempts that this attempt has read but not requested."""
-        self.keyed_calls = 0
+        self.keyed_call_count = 0
         """Bounds the size of a gap: version 0.2.0 skipped one slot per keyed call."""
-        self.is_new = False
+        self.has_no_gaps = False
 
-    def use(self, slot: int) -> None:
+    def mark_used(self, slot: int) -> None:
         self.used.add(slot)
         while self.first_free in self.used:
             self.first_free += 1
 
 
-class InStep(Identity):
+class StepIdentity(Identity):
     """Identifies a call by its slot in a step. Identical calls have the same `fingerprint`."""
 
     def __init__(
         self,
-        slots: Slots,
-        what: Hashable,
+        slots: StepSlots,
+        fingerprint: Hashable,
         is_same: IsSame,
-        doubt_about: DoubtAbout = lambda _: None,
+        check_ambiguity: AmbiguityCheck = lambda _: None,
     ) -> None:
-        super().__init__(slots.slot_id(0), is_same=is_same, doubt_about=doubt_about)
+        super().__init__(slots.slot_id(0), is_same=is_same, doubt_about=check_ambiguity)
         self._slots = slots
-        self._what = what
+        self._fingerprint = fingerprint
         self._slot = 0
-        self._is_found = False
+        self._is_matched = False
         self.step = slots.name
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
@@ -272,60 +277,60 @@ class InStep(Identity):
     async def choose(self, calls: CallLog) -> None:
         """Choose the slot of an identical call from an earlier attempt, or else the first free slot."""
         slots = self._slots
-        if slots.keyed_calls and not slots.is_new:
-            await self._look_past_free_slots(calls)
-        while (slot := self._known_slot()) is None:
-            doubt = await self._first_doubt(calls, list(slots.others.values()))
-            if doubt is None:
+        if slots.keyed_call_count and not slots.has_no_gaps:
+            await self._scan_legacy_gaps(calls)
+        while (slot := self._find_matching_slot()) is None:
+            error = await self._find_ambiguity_error(calls, list(slots.unmatched_calls.values()))
+            if error is None:
                 break
             # A later slot may hold an exact match, so fail only after reading all used slots.
-            if await self._read(calls, slots.first_free) is None:
-                raise doubt
-        self._is_found = slot is not None
+            if await self._load_slot(calls, slots.first_free) is None:
+                raise error
+        self._is_matched = slot is not None
         self._slot = slots.first_free if slot is None else slot
         self.first_id = slots.slot_id(self._slot)
 
-    def _known_slot(self) -> int | None:
+    def _find_matching_slot(self) -> int | None:
         slots = self._slots
-        if slots.repeats and self._what in slots.asked:
-            return slots.asked[self._what]
-        return next((slot for slot, call in sorted(slots.others.items()) if self._is_same(call)), None)
+        if slots.merges_duplicates and self._fingerprint in slots.slot_by_fingerprint:
+            return slots.slot_by_fingerprint[self._fingerprint]
+        return next((slot for slot, call in sorted(slots.unmatched_calls.items()) if self._is_same(call)), None)
 
-    async def _read(self, calls: CallLog, slot: int) -> ToolCall | None:
+    async def _load_slot(self, call_log: CallLog, slot: int) -> ToolCall | None:
         """Add the slot's existing call to `unmatched_calls` and return it. Return None if there is none."""
-        state = await calls.state(self._slots.slot_id(slot))
+        state = await call_log.fetch_state(self._slots.slot_id(slot))
         if state is None or isinstance(state, Cancelled):
             return None
-        self._slots.others[slot] = call = await calls.tool_call(state.call_id, state.incarnation)
-        self._slots.use(slot)
+        self._slots.unmatched_calls[slot] = call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
+        self._slots.mark_used(slot)
         return call
 
-    async def _look_past_free_slots(self, calls: CallLog) -> None:
+    async def _scan_legacy_gaps(self, call_log: CallLog) -> None:
         """Load the next used slot beyond any gap left by version 0.2.0, whose calls have no conversation label."""
         slots = self._slots
-        begin = max(slots.used, default=-1) + 1
-        for slot in range(begin, begin + slots.keyed_calls + 1):
-            if (call := await self._read(calls, slot)) is not None:
-                slots.is_new = CONVERSATION in call.labels
+        first_slot = max(slots.used, default=-1) + 1
+        for slot in range(first_slot, first_slot + slots.keyed_call_count + 1):
+            if (call := await self._load_slot(call_log, slot)) is not None:
+                slots.has_no_gaps = CONVERSATION in call.labels
                 return
-        slots.is_new = True
+        slots.has_no_gaps = True
 
     def opened(self, tool: str, *, is_new: bool) -> None:
         slots = self._slots
-        slots.use(self._slot)
-        slots.others.pop(self._slot, None)
-        if is_new and (earlier := next((call for call in slots.others.values() if call.tool == tool), None)):
-            said = "a repeated step calls a tool with new arguments. This is another call, and it runs"
-            log.warning(said, call_id=self.first_id, earlier=earlier.call_id)
-        slots.asked[self._what] = self._slot
+        slots.mark_used(self._slot)
+        slots.unmatched_calls.pop(self._slot, None)
+        if is_new and (earlier := next((call for call in slots.unmatched_calls.values() if call.tool == tool), None)):
+            message = "a repeated step calls a tool with new arguments. This is another call, and it runs"
+            log.warning(message, call_id=self.first_id, earlier=earlier.call_id)
+        slots.slot_by_fingerprint[self._fingerprint] = self._slot
 
-    async def is_ours(self, calls: CallLog, state: Standing) -> bool:
+    async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return whether the slot holds this call. If it holds another, cache that for later requests in the step."""
-        if not self._is_found and not isinstance(state, Cancelled):
-            call = await calls.tool_call(self.first_id, state.incarnation)
+        if not self._is_matched and not isinstance(state, Cancelled):
+            call = await calls.fetch_tool_call(self.first_id, state.incarnation)
             if not self._is_same(call):
-                self._slots.others[self._slot] = call
-                self._slots.use(self._slot)
+                self._slots.unmatched_calls[self._slot] = call
+                self._slots.mark_used(self._slot)
                 return False
         return True
 

@@ -9,8 +9,8 @@ from collections.abc import Container, Iterator
 from contextlib import contextmanager
 
 from epochfence.calls.request import Services
-from epochfence.calls.rollback.wait_limits import OuterCall
-from epochfence.calls.run_state import HEARTBEATS_APART_MS, Run
+from epochfence.calls.rollback.wait_limits import RollbackParent
+from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS, Run
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Log
@@ -27,45 +27,45 @@ class InnerCallsStandError(EpochfenceError):
 def is_caused_by(error: BaseException, call_ids: Container[str]) -> bool:
     """Return whether the error, its causes or its group members carry the `outcome` of one of these calls."""
     errors = [error]
-    for each in errors:
-        if getattr(getattr(each, "outcome", None), "call_id", None) in call_ids:
+    for current in errors:
+        if getattr(getattr(current, "outcome", None), "call_id", None) in call_ids:
             return True
-        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        errors += [other for other in (each.__cause__, *members) if other is not None and other not in errors]
+        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        errors += [other for other in (current.__cause__, *members) if other is not None and other not in errors]
     return False
 
 
-async def take_back_inner_calls(services: Services, run: Run, refusal: NoEffect) -> None:
+async def roll_back_nested_calls(services: Services, run: Run, refusal: NoEffect) -> None:
     """Undo the nested calls of a tool that raised NoEffect. Raise InnerCallsStandError if that is refused.
 
     A run that stopped to ask for input, or never started, leaves them for the next run to inherit.
     """
     if no_effect_reason(refusal.payload).kind is not NoEffectKind.REFUSED:
         return
-    outer = OuterCall(CallRef(run.call_id, run.incarnation), str(run.lineage), run.lineage.call_id != run.call_id)
+    parent = RollbackParent(CallRef(run.call_id, run.incarnation), str(run.lineage), run.lineage.call_id != run.call_id)
     # An earlier run, or an earlier attempt in another process, may also have made nested calls.
-    may_have_others = outer.is_continued or run.tool.finishes
-    if not run.inner and not may_have_others:
+    may_have_untracked_calls = parent.is_resumed or run.tool.finishes
+    if not run.nested_call_ids and not may_have_untracked_calls:
         return
-    inner = await services.rollback.inner_calls(outer, run.inner)
-    if inner.refusal is not None:
-        raise InnerCallsStandError(inner.refusal.reason)
+    rollback_result = await services.rollback.roll_back_nested_calls(parent, run.nested_call_ids)
+    if rollback_result.error is not None:
+        raise InnerCallsStandError(rollback_result.error.reason)
 
 
 @contextmanager
-def pausing_deadlines(outer: Run) -> Iterator[None]:
+def pause_deadlines(parent: Run) -> Iterator[None]:
     """Pause the deadlines of `parent` and its ancestors while it waits for a nested call's undo.
 
     The processor's watchdog still applies each call's original timeout, so a long wait can abort them anyway.
     """
-    open_runs = [run for run in outer.chain if not run.is_given_up]
-    pausing = asyncio.create_task(_keep_paused(open_runs))
+    open_runs = [run for run in parent.chain if not run.is_aborted]
+    pause_task = asyncio.create_task(_keep_paused(open_runs))
     try:
         yield
     finally:
-        pausing.cancel()
+        pause_task.cancel()
     for run in open_runs:
-        if run.is_given_up and run.cancelling is None:
+        if run.is_aborted and run.cancel_task is None:
             log.warning(
                 "a call was given up while it waited for the undo of an inner call",
                 call_id=run.call_id,
@@ -78,4 +78,4 @@ async def _keep_paused(runs: list[Run]) -> None:
         for run in runs:
             run.pause()
         # Each pause lasts one heartbeat interval. Renew it halfway through.
-        await asyncio.sleep(HEARTBEATS_APART_MS / 2_000)
+        await asyncio.sleep(HEARTBEAT_INTERVAL_MS / 2_000)

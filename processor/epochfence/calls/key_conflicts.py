@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from epochfence.calls.advice.texts import FLAGGED
-from epochfence.calls.call_log import CallLog, Standing, is_absent
+from epochfence.calls.call_log import CallLog, CallState, has_no_effect
 from epochfence.calls.identity import Identity, Key
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Kept
 from epochfence.errors import EpochfenceError, LogError
@@ -25,18 +25,18 @@ class KeyConflict(NamedTuple):
     """The earlier call and the names of the differing parameters. `str()` reveals no argument values."""
 
     call_id: str
-    names: list[str]
+    parameters: list[str]
 
     def __str__(self) -> str:
-        facts = "this call did not run, because an earlier call has the same key and other arguments"
-        return f"{facts}. The parameters that differ: {', '.join(self.names)}."
+        summary = "this call did not run, because an earlier call has the same key and other arguments"
+        return f"{summary}. The parameters that differ: {', '.join(self.parameters)}."
 
-    def report(self, tool: str) -> None:
+    def log_warning(self, tool: str) -> None:
         log.warning(
             "a call did not run, because an earlier call has the same key and other arguments",
             tool=tool,
             call_id=self.call_id,
-            parameters=", ".join(self.names),
+            parameters=", ".join(self.parameters),
             what_to_do="if both calls are wanted, add these parameters to the key",
         )
 
@@ -44,7 +44,7 @@ class KeyConflict(NamedTuple):
 class KeyConflictError(EpochfenceError):
     """The key is in use with different arguments, so the tool did not start. The message is written for a model."""
 
-    def __init__(self, conflict: KeyConflict, earlier: Standing, *, is_rolled_back: bool = False) -> None:
+    def __init__(self, conflict: KeyConflict, earlier: CallState, *, is_rolled_back: bool = False) -> None:
         self.earlier = earlier
         if isinstance(earlier, Committed | Kept) and not is_rolled_back:
             status = "The earlier call was done, with its own arguments, and its effect stands."
@@ -58,18 +58,18 @@ class KeyConflictError(EpochfenceError):
         super().__init__(f"{conflict} {status} {advice}")
 
 
-async def find_conflict(calls: CallLog, identity: Identity, state: Standing) -> KeyConflict | None:
+async def find_conflict(call_log: CallLog, identity: Identity, state: CallState) -> KeyConflict | None:
     """Compare a keyed request's arguments with those of the existing call, unless that call left no effect."""
-    if not isinstance(identity, Key) or isinstance(state, Cancelled) or is_absent(state):
+    if not isinstance(identity, Key) or isinstance(state, Cancelled) or has_no_effect(state):
         return None
     try:
-        names = identity.differences(await calls.tool_call(state.call_id, state.incarnation))
+        parameters = identity.differences(await call_log.fetch_tool_call(state.call_id, state.incarnation))
     except LogError:
         log.warning("the arguments of the call with this key cannot be read, or compared", call_id=state.call_id)
         return None
-    return KeyConflict(state.call_id, names) if names else None
+    return KeyConflict(state.call_id, parameters) if parameters else None
 
 
-def differing_keys(ours: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:
+def find_differing_keys(expected: Mapping[str, object], actual: Mapping[str, object]) -> list[str]:
     """Return the keys whose values differ between two JSON objects. A missing value equals null."""
-    return sorted(name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name))
+    return sorted(name for name in expected.keys() | actual.keys() if expected.get(name) != actual.get(name))

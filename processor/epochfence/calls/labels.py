@@ -6,19 +6,28 @@ from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import CLAIMS, KEY, KEY_RUN, LINEAGE, OWN_LABELS
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES
 
-__all__ = ["CLAIMS", "KEY", "KEY_RUN", "LINEAGE", "MOST_OF_A_USER", "is_of_agent", "of_user", "require_fit"]
+__all__ = [
+    "CLAIMS",
+    "KEY",
+    "KEY_RUN",
+    "LINEAGE",
+    "MAX_USER_LABELS",
+    "belongs_to_agent",
+    "get_user_labels",
+    "validate_labels",
+]
 
-MOST_OF_A_USER = 8
+MAX_USER_LABELS = 8
 
 
-def of_user(labels: Mapping[str, str]) -> dict[str, str]:
+def get_user_labels(labels: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in labels.items() if name not in OWN_LABELS}
 
 
-def require_fit(labels: Mapping[str, str], tool: str) -> None:
+def validate_labels(labels: Mapping[str, str], tool: str) -> None:
     """Raise UsageError if there are too many labels, or if one is too long or has a reserved name."""
-    if len(labels) > MOST_OF_A_USER:
-        raise UsageError(f"{tool}: a call has {len(labels)} labels, and at most {MOST_OF_A_USER} are allowed")
+    if len(labels) > MAX_USER_LABELS:
+        raise UsageError(f"{tool}: a call has {len(labels)} labels, and at most {MAX_USER_LABELS} are allowed")
     for name, value in labels.items():
         if name in OWN_LABELS:
             raise UsageError(f"{tool}: epochfence sets the label {name!r} itself. Choose another name")
@@ -27,6 +36,6 @@ def require_fit(labels: Mapping[str, str], tool: str) -> None:
             raise UsageError(f"{tool}: the label {name!r:.70} is too long. Its name may have {limits}")
 
 
-def is_of_agent(tool: str, agent: str) -> bool:
+def belongs_to_agent(tool: str, agent: str) -> bool:
     """Return whether a logged tool name belongs to `agent`, which is a prefix such as "shop/", or empty."""
     return tool.startswith(agent) and "/" not in tool.removeprefix(agent)

@@ -11,17 +11,17 @@ from epochfence.logger import Log
 
 log = Log()
 
-_SMALL_BYTES = 1_000
+_SMALL_RESULT_BYTES = 1_000
 """Results up to this size are sent without fetching the log's limit."""
 
 
-async def fitted_answer(calls: CallLog, tool: Tool, answer: bytes) -> bytes:
+async def replace_if_oversized(call_log: CallLog, tool: Tool, result: bytes) -> bytes:
     """Return `result`, or the tool's `answer_if_too_large` placeholder if it has one and `result` is too large."""
     if tool.answer_if_too_large is None:
-        return answer
-    if calls.max_body_bytes is None and len(answer) > _SMALL_BYTES:
-        calls.max_body_bytes = await retry(reader_of(calls.connection).max_body_bytes)
-    if calls.max_body_bytes is None or len(answer) <= calls.max_body_bytes:
-        return answer
+        return result
+    if call_log.max_body_bytes is None and len(result) > _SMALL_RESULT_BYTES:
+        call_log.max_body_bytes = await retry(reader_of(call_log.connection).max_body_bytes)
+    if call_log.max_body_bytes is None or len(result) <= call_log.max_body_bytes:
+        return result
     log.warning("an answer is larger than max_body_bytes, so only its first caller gets it", tool=tool.name)
     return tool.answer_if_too_large

@@ -21,11 +21,11 @@ from epochfence.system.asyncio_compat import timeout_at
 
 log = Log()
 
-_LONGEST_PAUSE_S = 1.0
+_MAX_POLL_DELAY_S = 1.0
 
 
 async def poll_lookup(
-    tool: Tool, effect: Effect, *, deadline_s: float, may_show_later: bool, goes_on: Callable[[], bool]
+    tool: Tool, effect: Effect, *, deadline_s: float, may_appear_later: bool, should_continue: Callable[[], bool]
 ) -> bytes | None:
     """Return the result, or None if none was found. Propagate NoEffect: the backend refused the call.
 
@@ -35,16 +35,16 @@ async def poll_lookup(
     """
     assert tool.lookup is not None
     loop = asyncio.get_running_loop()
-    pauses = pauses_s()
-    settled_s = loop.time() + (tool.settle_ms / 1000 if may_show_later else 0)
+    delays = pauses_s()
+    settle_deadline_s = loop.time() + (tool.settle_ms / 1000 if may_appear_later else 0)
     with suppress(TimeoutError):
         async with timeout_at(deadline_s):
             while True:
-                is_last = loop.time() >= settled_s
+                is_last_poll = loop.time() >= settle_deadline_s
                 try:
-                    answer = await tool.lookup(effect)
-                    if answer is not None or is_last:
-                        return answer
+                    result = await tool.lookup(effect)
+                    if result is not None or is_last_poll:
+                        return result
                 except NoEffect:
                     raise
                 except NoAnswer:
@@ -53,14 +53,14 @@ async def poll_lookup(
                     log.warning(
                         "a lookup has failed", call_id=effect.call_id, error=type(error).__name__, **locate_error(error)
                     )
-                    if not may_show_later and _is_lasting(error):
+                    if not may_appear_later and _is_permanent(error):
                         return None
                 # Sleep at most a tenth of the tool's timeout, so that short timeouts still get several polls.
-                await asyncio.sleep(min(next(pauses), _LONGEST_PAUSE_S, tool.timeout_ms / 10_000))
-                if not goes_on():
+                await asyncio.sleep(min(next(delays), _MAX_POLL_DELAY_S, tool.timeout_ms / 10_000))
+                if not should_continue():
                     return None
     return None
 
 
-def _is_lasting(error: Exception) -> bool:
+def _is_permanent(error: Exception) -> bool:
     return isinstance(error, UsageError) or classify(error).kind is ErrorKind.REFUSED

@@ -7,9 +7,9 @@ the tool has not started and never will. The call then fails as "not started", a
 
 from functools import partial
 
-from epochfence.calls.call_log import CallLog, ref_of
+from epochfence.calls.call_log import CallLog, to_call_ref
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.tries_ledger import TriesLedger, first_try
+from epochfence.calls.finishing.tries_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.clients.outcomes import Permit
 from epochfence.clients.planner_call import take_unused_right
@@ -17,25 +17,25 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 from epochfence.protocol.conventions.tries import Ending
 
 
-async def close_if_never_started(calls: CallLog, call: UnfinishedCall) -> None:
+async def close_if_never_started(call_log: CallLog, call: UnfinishedCall) -> None:
     """Report the open call as not started, if this process can prove it. Raises ClusterError."""
     if call.tool.idempotent and not call.finishes:
         # No proof is possible: version 0.4.0 restarts such tools without the start right and without a record.
         return
-    permit = await take_unused_right(calls.connection, call.call_id, calls.source, calls.answer_timeout_ms)
+    permit = await take_unused_right(call_log.connection, call.call_id, call_log.source, call_log.answer_timeout_ms)
     if permit is None:
         return
-    if call.finishes and not await _bar_further_tries(calls, call, permit):
+    if call.finishes and not await _block_further_attempts(call_log, call, permit):
         return
-    await calls.planner.fail(permit, NOT_STARTED_PAYLOAD)
+    await call_log.planner.fail(permit, NOT_STARTED_PAYLOAD)
 
 
-async def _bar_further_tries(calls: CallLog, call: UnfinishedCall, permit: Permit) -> bool:
+async def _block_further_attempts(call_log: CallLog, call: UnfinishedCall, permit: Permit) -> bool:
     """Mark the first attempt of an `in_doubt="finish"` call as refused, since retries need no start right.
 
     Return False if a caller has already started a retry.
     """
     timeout_ms, _ = call.timeouts_ms
-    ledger = TriesLedger(calls, ref_of(permit), first_try(call.opened_ms or 0, timeout_ms))
-    tries = await ledger.change(partial(rules.refuse, number=1))
-    return tries.begun == 1 and tries.ending is Ending.ABSENT
+    ledger = AttemptLedger(call_log, to_call_ref(permit), initial_attempts(call.opened_ms or 0, timeout_ms))
+    attempts = await ledger.update(partial(rules.mark_refused, attempt_number=1))
+    return attempts.begun == 1 and attempts.ending is Ending.ABSENT

@@ -28,28 +28,28 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
 from epochfence.system.bounded_dict import BoundedDict
 
-_SILENT = 10_000
-_SINCE = 16
+_MAX_WATCHED_TARGETS = 10_000
+_MAX_DUPLICATES_PER_TARGET = 16
 
 Target = tuple[str, bytes]
 """(tool name or target scope, digest of `Tool.target(arguments)`)."""
 
 
-def target_of(tool: Tool, arguments: bytes | None, known: bytes | None = None) -> Target | None:
+def compute_target(tool: Tool, arguments: bytes | None, precomputed: bytes | None = None) -> Target | None:
     """Return the call's target, or None if its undo cannot affect other calls.
 
     `precomputed` is the value of `Tool.target(arguments)`, if available.
     """
-    named = None
+    value = None
     if tool.undo is not None:
-        named = known or tool.target(arguments or b"")
-    if named is None:
+        value = precomputed or tool.target(arguments or b"")
+    if value is None:
         return None
-    return as_target(tool, named)
+    return hash_target(tool, value)
 
 
-def as_target(tool: Tool, named: bytes) -> Target:
-    return tool.target_scope or tool.name, sha256(named).digest()
+def hash_target(tool: Tool, value: bytes) -> Target:
+    return tool.target_scope or tool.name, sha256(value).digest()
 
 
 @dataclass(slots=True, eq=False)
@@ -59,19 +59,19 @@ class UnfinishedCall(CallProgress):
     call_id: str
     tool: Tool
     token: FenceToken
-    place: tuple[int, int]
+    first_position: tuple[int, int]
     """(partition, offset) of the first decision about the call that this process read."""
     timeout_in_log_ms: int
     runner: str | None
     opening: DecisionFacts | None = None
     """The decision that opened the call. Cleared once recovery checks whether the tool ever started."""
-    released: CommittedDecision | None = None
+    undo_decision: CommittedDecision | None = None
     """The decision that dispatched the current undo."""
     reopened_by: CommittedDecision | None = None
     """The decision on a late result that reopened the call after it was closed or escalated."""
-    is_refused: bool = False
+    is_undo_refused: bool = False
     """Whether this process has found that retrying the undo cannot help."""
-    look_again_ms: int = 0
+    next_check_ms: int = 0
     lease: UndoLeaseEntry = field(default_factory=UndoLeaseEntry)
     """A local substitute for the undo lease, used when the log does not support ledgers."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -102,12 +102,12 @@ class OpenCalls:
         """Local runs by call_id, kept until the call is closed and the tool has returned."""
         self.followed: Counter[str] = Counter()
         """By call_id, the number of local tasks that are opening, awaiting or rolling back the call."""
-        self.lacking_tools: set[str] = set()
+        self.missing_tools: set[str] = set()
         """Unregistered tools whose calls this process has escalated."""
         self.older_replicas = RecentOlderReplicas()
-        self._with_target: dict[Target, set[str]] = {}
-        self._targets: dict[str, Target] = {}
-        self._silent: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_SILENT)
+        self._call_ids_by_target: dict[Target, set[str]] = {}
+        self._target_by_call_id: dict[str, Target] = {}
+        self._watched_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_WATCHED_TARGETS)
         """Targets of calls undone before their tool returned -> (opened_ms, call_id) of the newest duplicates."""
 
     def __iter__(self) -> Iterator[UnfinishedCall]:
@@ -117,7 +117,7 @@ class OpenCalls:
         """Mark the call as handled by a local task, so that recovery does not time it out. Pair with `unfollow`."""
         self.followed[call_id] += 1
 
-    def leave(self, call_id: str) -> None:
+    def unfollow(self, call_id: str) -> None:
         self.followed[call_id] -= 1
         if not self.followed[call_id]:
             del self.followed[call_id]
@@ -135,112 +135,114 @@ class OpenCalls:
     def is_tool_running(self, call_id: str) -> bool:
         """Return whether the tool started in this process and its outcome is not yet logged."""
         run = self.runs.get(call_id)
-        return run is not None and run.is_at_work
+        return run is not None and run.is_running
 
-    def note_try(self, run: Run) -> None:
+    def track_attempt(self, run: Run) -> None:
         """Register `run.task` as a new attempt of a finishing call. Its completion wakes the call's compensation."""
         assert run.task is not None
         self.runs[run.call_id] = run
-        run.task.add_done_callback(partial(self._note_end_of_try, run.call_id))
+        run.task.add_done_callback(partial(self._on_attempt_done, run.call_id))
 
-    def _note_end_of_try(self, call_id: str, _: object) -> None:
+    def _on_attempt_done(self, call_id: str, _: object) -> None:
         if call_id in self.calls:
             self.calls[call_id].changed.set()
-        self.forget_if_over(call_id)
+        self.evict_if_finished(call_id)
 
     # ---- duplicate calls ---------------------------------------------------------------------------------------------
 
-    def with_target(self, target: Target | None) -> list[str]:
+    def find_by_target(self, target: Target | None) -> list[str]:
         """Return the ids of calls on `target` that are aborted or open in another process. Some may have settled."""
         if target is None:
             return []
-        return sorted(self._with_target.get(target, ()))
+        return sorted(self._call_ids_by_target.get(target, ()))
 
-    def note_target(self, call_id: str, target: Target | None) -> None:
+    def add_target(self, call_id: str, target: Target | None) -> None:
         """Index the call by target, so that its duplicates can wait for it."""
-        if target is not None and call_id not in self._targets:
-            self._targets[call_id] = target
-            self._with_target.setdefault(target, set()).add(call_id)
+        if target is not None and call_id not in self._target_by_call_id:
+            self._target_by_call_id[call_id] = target
+            self._call_ids_by_target.setdefault(target, set()).add(call_id)
 
     def drop_target(self, call_id: str) -> None:
-        target = self._targets.pop(call_id, None)
+        target = self._target_by_call_id.pop(call_id, None)
         if target is not None:
-            self._with_target[target].discard(call_id)
-            if not self._with_target[target]:
-                del self._with_target[target]
+            self._call_ids_by_target[target].discard(call_id)
+            if not self._call_ids_by_target[target]:
+                del self._call_ids_by_target[target]
 
-    def equal_calls_since(self, call_id: str, target: Target | None, since_ms: int) -> list[str]:
+    def find_duplicates_since(self, call_id: str, target: Target | None, since_ms: int) -> list[str]:
         """Return the duplicates opened after `since_ms`, whose effects a repeated undo of `call_id` could remove."""
-        opened = [] if target is None else self._silent.get(target, [])
-        return [later for opened_ms, later in opened if opened_ms > since_ms and later != call_id]
+        duplicates = [] if target is None else self._watched_targets.get(target, [])
+        return [later_id for opened_ms, later_id in duplicates if opened_ms > since_ms and later_id != call_id]
 
-    def awaits_late_answer(self, tool: Tool, arguments: bytes) -> bool:
+    def may_get_late_result(self, tool: Tool, arguments: bytes) -> bool:
         """Return whether a call with this target was undone before its tool returned."""
-        return bool(self._silent) and target_of(tool, arguments) in self._silent
+        return bool(self._watched_targets) and compute_target(tool, arguments) in self._watched_targets
 
-    def _note_silence(self, call: UnfinishedCall) -> None:
+    def _watch_target_if_no_result(self, call: UnfinishedCall) -> None:
         """Watch the target of an undone call whose tool never returned, since its request may still land."""
-        if call.released is None or call.heard_ms is not None or is_undo(call.call_id):
+        if call.undo_decision is None or call.heard_ms is not None or is_undo(call.call_id):
             return
-        dispatch = call.released.decision.dispatch
+        dispatch = call.undo_decision.decision.dispatch
         if dispatch is None:
             return
-        target = target_of(call.tool, dispatch.arguments)
+        target = compute_target(call.tool, dispatch.arguments)
         if target is not None:
-            self._silent[target] = self._silent.get(target, [])
+            self._watched_targets[target] = self._watched_targets.get(target, [])
 
-    def _note_equal_call(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
+    def _record_duplicate(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
         """Record a newly opened call if its target is being watched."""
-        if not self._silent or is_undo(call.call_id):
+        if not self._watched_targets or is_undo(call.call_id):
             return
-        target = target_of(call.tool, arguments)
-        if target is not None and target in self._silent:
-            self._silent[target] = sorted([*self._silent[target], (opened_ms, call.call_id)])[-_SINCE:]
+        target = compute_target(call.tool, arguments)
+        if target is not None and target in self._watched_targets:
+            self._watched_targets[target] = sorted([*self._watched_targets[target], (opened_ms, call.call_id)])[
+                -_MAX_DUPLICATES_PER_TARGET:
+            ]
 
-    def forget_if_over(self, call_id: str) -> None:
+    def evict_if_finished(self, call_id: str) -> None:
         """Drop the call's run and target once it is closed and its tool is no longer running here."""
         run = self.runs.get(call_id)
-        if call_id not in self.calls and (run is None or not run.is_at_work):
+        if call_id not in self.calls and (run is None or not run.is_running):
             self.runs.pop(call_id, None)
             self.drop_target(call_id)
 
     # ---- decisions --------------------------------------------------------------------------------------------------
 
-    def take(self, found: CommittedDecision) -> UnfinishedCall | None:
+    def apply(self, committed: CommittedDecision) -> UnfinishedCall | None:
         """Apply a partition's next decision. Return the affected call if it is still unfinished."""
-        decision = found.decision
+        decision = committed.decision
         if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
             return None
         call = self.calls.get(decision.call_id)
         if decision.dispatch is not None:
-            call = self._released(call, found, decision.dispatch)
+            call = self._apply_dispatch(call, committed, decision.dispatch)
         elif call is None and lacks_epoch(decision):
-            call = self._reopen(found)
+            call = self._reopen(committed)
         if call is None:
             return None
         call.changed.set()
         if ends_call(decision):
             self.drop(call)
             return None
-        call.take(decision, found.timestamp_ms)
+        call.take(decision, committed.timestamp_ms)
         if decision.verdict is Verdict.OPEN:
-            self._note_mode(call, found.timestamp_ms)
+            self._detect_legacy_replica(call, committed.timestamp_ms)
         return call
 
     def drop(self, call: UnfinishedCall) -> None:
         """Stop tracking a call that needs no more work from any process."""
-        self._note_silence(call)
+        self._watch_target_if_no_result(call)
         del self.calls[call.call_id]
-        self.forget_if_over(call.call_id)
+        self.evict_if_finished(call.call_id)
 
-    def _note_mode(self, call: UnfinishedCall, opened_ms: int) -> None:
+    def _detect_legacy_replica(self, call: UnfinishedCall, opened_ms: int) -> None:
         """Treat a non-finishing call of a finishing tool as a sign that an older replica is still running."""
         if call.tool.finishes and not call.finishes and not is_undo(call.call_id):
             self.older_replicas.note_call(call.tool.name, opened_ms)
 
-    def _reopen(self, found: CommittedDecision) -> UnfinishedCall | None:
+    def _reopen(self, committed: CommittedDecision) -> UnfinishedCall | None:
         """Resume tracking a call that got a late result with no epochs left. None if only an operator can act."""
-        decision = found.decision
+        decision = committed.decision
         tool = self.tools.get(decision.tool or "")
         if tool is None or decision.incarnation is None:
             return None
@@ -248,34 +250,34 @@ class OpenCalls:
         if tool.undo is None and not finishes:
             return None
         token = FenceToken(decision.incarnation, decision.live_epoch)
-        place = found.partition, found.offset
-        call = UnfinishedCall(decision.call_id, tool, token, place, tool.timeout_in_log_ms, None, finishes=finishes)
-        call.given_up_ms = found.timestamp_ms
-        call.reopened_by = found
+        position = committed.partition, committed.offset
+        call = UnfinishedCall(decision.call_id, tool, token, position, tool.timeout_in_log_ms, None, finishes=finishes)
+        call.given_up_ms = committed.timestamp_ms
+        call.reopened_by = committed
         self.calls[decision.call_id] = call
         return call
 
-    def _released(
-        self, call: UnfinishedCall | None, found: CommittedDecision, dispatch: Dispatch
+    def _apply_dispatch(
+        self, call: UnfinishedCall | None, committed: CommittedDecision, dispatch: Dispatch
     ) -> UnfinishedCall | None:
         """Add or update the dispatched call and return it, or None if its tool is not registered."""
-        call_id = found.decision.call_id
+        call_id = committed.decision.call_id
         token = FenceToken.from_dispatch(dispatch)
         tool = self.tools.get(dispatch.tool)
         if tool is None:
             return None
-        is_call = dispatch.action is Action.CALL
+        is_tool_dispatch = dispatch.action is Action.CALL
         if call is None or call.token.incarnation != token.incarnation:
-            place = found.partition, found.offset
-            call = UnfinishedCall(call_id, tool, token, place, dispatch.timeout_ms, dispatch.runner)
+            position = committed.partition, committed.offset
+            call = UnfinishedCall(call_id, tool, token, position, dispatch.timeout_ms, dispatch.runner)
             self.calls[call_id] = call
         call.token = token
-        if is_call:
-            call.opening = facts_of(found)
-            self._note_equal_call(call, dispatch.arguments, found.timestamp_ms)
+        if is_tool_dispatch:
+            call.opening = facts_of(committed)
+            self._record_duplicate(call, dispatch.arguments, committed.timestamp_ms)
         else:
-            call.released = found
-            call.is_refused &= not asks_for_new_undo(found.decision)
-        if not is_call or call_id not in self.followed:
-            self.note_target(call_id, target_of(tool, dispatch.arguments))
+            call.undo_decision = committed
+            call.is_undo_refused &= not asks_for_new_undo(committed.decision)
+        if not is_tool_dispatch or call_id not in self.followed:
+            self.add_target(call_id, compute_target(tool, dispatch.arguments))
         return call

@@ -17,33 +17,38 @@ from epochfence.protocol.vocabulary import Orphans, Policy
 _RANDOM_BYTES = 7
 
 
-def opening_event(
-    calls: CallLog, request: Request, identity: Identity, number: int, lineage: Lineage | None, key: str | None
+def build_opening_event(
+    call_log: CallLog,
+    request: Request,
+    identity: Identity,
+    run_number: int,
+    lineage: Lineage | None,
+    idempotency_key: str | None,
 ) -> ToolCall:
     """Build the ToolCall for one run of a call. A call runs again only if its earlier runs left no effect.
 
     `lineage` is the earlier run whose nested calls this one inherits. `idempotency_key` overrides the default.
     """
-    call_id = identity.run_id(number)
+    call_id = identity.run_id(run_number)
     tool = request.tool
     return ToolCall(
-        event_id=opening_id(calls.answer_timeout_ms, finishes=tool.finishes),
+        event_id=opening_id(call_log.answer_timeout_ms, finishes=tool.finishes),
         call_id=call_id,
         tool=tool.name,
         arguments=request.arguments,
-        idempotency_key=_idempotency_key(call_id, identity) if key is None else key,
+        idempotency_key=_choose_idempotency_key(call_id, identity) if idempotency_key is None else idempotency_key,
         timeout_ms=tool.timeout_in_log_ms,
         policy=Policy.COMPENSATE,
         orphans=Orphans.COMPENSATE,
         max_epochs=tool.max_epochs,
-        runner=calls.source,
-        source=calls.source,
-        occurred_at_ms=calls.connection.now_ms(),
-        labels=_labels(request, identity, number, lineage),
+        runner=call_log.source,
+        source=call_log.source,
+        occurred_at_ms=call_log.connection.now_ms(),
+        labels=_build_labels(request, identity, run_number, lineage),
     )
 
 
-def _idempotency_key(call_id: str, identity: Identity) -> str:
+def _choose_idempotency_key(call_id: str, identity: Identity) -> str:
     """Return the key by which the backend deduplicates the call.
 
     - A business key uses its call_id, which stays the same even after the call expires from the log.
@@ -58,7 +63,7 @@ def _idempotency_key(call_id: str, identity: Identity) -> str:
     return f"{call_id}@{int.from_bytes(os.urandom(_RANDOM_BYTES))}"
 
 
-def _labels(request: Request, identity: Identity, number: int, lineage: Lineage | None) -> dict[str, str]:
+def _build_labels(request: Request, identity: Identity, run_number: int, lineage: Lineage | None) -> dict[str, str]:
     """Combine the user's labels with those that link the call to its conversation, parent and key."""
     labels = {**request.labels, **tracing.labels()}
     if request.conversation is not None:
@@ -71,7 +76,7 @@ def _labels(request: Request, identity: Identity, number: int, lineage: Lineage 
         labels[LINEAGE] = as_label(str(lineage))
     if identity.is_key:
         labels[KEY] = identity.first_id
-        labels[KEY_RUN] = str(number)
+        labels[KEY_RUN] = str(run_number)
     if request.tool.finishes:
         labels[FINISH] = (FinishLabel.NO_UNDO if request.tool.undo is None else FinishLabel.UNDO).value
     return labels

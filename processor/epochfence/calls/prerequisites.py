@@ -19,15 +19,15 @@ from collections.abc import Awaitable
 from typing import Any
 
 from epochfence.calls import used_keys
-from epochfence.calls.call_log import TRANSACTION, kind_of
+from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 from epochfence.calls.earlier_call_wait import EarlierCallWait
-from epochfence.calls.exclusive_runs import OPENING_WAIT_S, SupersededError
+from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, SupersededError
 from epochfence.calls.finishing.duplicate_calls import target_digest
-from epochfence.calls.identity import Identity, newest_run
-from epochfence.calls.open_calls import target_of
+from epochfence.calls.identity import Identity, fetch_newest_run
+from epochfence.calls.open_calls import compute_target
 from epochfence.calls.request import OuterCallEndedError, Request, Services
-from epochfence.calls.resources import Free
-from epochfence.calls.run_state import Phase, Run, RunEvent
+from epochfence.calls.resources import FreeResource
+from epochfence.calls.run_state import Run, RunEvent, RunPhase
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.compat.calls.undo_barrier import bar_older_replicas
@@ -47,34 +47,34 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_
 class Prerequisites:
     """The writes of one request. Call `reset_for_run` when the request moves to another run of its call."""
 
-    def __init__(self, services: Services, request: Request, waiting: EarlierCallWait) -> None:
+    def __init__(self, services: Services, request: Request, admission: EarlierCallWait) -> None:
         self._services = services
-        self._calls = services.calls
+        self._call_log = services.call_log
         self._request = request
         self._tool = request.tool
-        self.waiting = waiting
+        self.admission = admission
         self._identity = request.identity
-        self._number = 0
-        self._replaces: str | None = None
-        self._entries: asyncio.Task[bool] | None = None
+        self._run_number = 0
+        self._replaced_call_id: str | None = None
+        self._entries_task: asyncio.Task[bool] | None = None
         self._has_sent_entries = False
         self._entry_sent_s = 0.0
-        self._waits_since: int | None = None
+        self._wait_entry_number: int | None = None
         """The position of the entry written by `record_waiting`."""
-        self.equal_call: str | None = None
+        self.duplicate_id: str | None = None
         """The first call_id of the earlier call to which this request is redirected."""
         self.newest_run = 0
         """For a keyed call, the newest run number in the log. No earlier run has an effect."""
         self.error: BaseException | None = None
         """The error that kept the tool from starting, if another run cannot help."""
 
-    def begin_run(self, identity: Identity, number: int, replaces: str | None) -> None:
+    def reset_for_run(self, identity: Identity, run_number: int, replaced_call_id: str | None) -> None:
         """Reset the per-run state. `replaced_call_id` is the previous run, if it was aborted and undone."""
         self._identity = identity
-        self._number = number
-        self._replaces = replaces
-        self._entries = None
-        self.equal_call = None
+        self._run_number = run_number
+        self._replaced_call_id = replaced_call_id
+        self._entries_task = None
+        self.duplicate_id = None
 
     # ---- while the request waits ------------------------------------------------------------------------------------
 
@@ -84,20 +84,20 @@ class Prerequisites:
         A rollback cannot find a call that has not opened. Instead, the request later checks for rollbacks after this
         entry.
         """
-        if self._request.conversation is None or self._waits_since is not None:
+        if self._request.conversation is None or self._wait_entry_number is not None:
             return
-        conversation = self._calls.ledger(ledgers.conversation(self._request.conversation))
-        waits = CallWaits(self._tool.name, self._services.agent)
-        head = await conversation.append(waits, keep_ms=self._tool.quiet_ms)
-        self._waits_since = None if head is None else head.count
+        conversation = self._call_log.ledger(ledgers.conversation(self._request.conversation))
+        wait_entry = CallWaits(self._tool.name, self._services.agent)
+        head = await conversation.append(wait_entry, keep_ms=self._tool.quiet_ms)
+        self._wait_entry_number = None if head is None else head.count
         await self._check_exclusive_run(head)
 
-    async def look_for_equal_call(self, call_id: str) -> None:
+    async def check_for_duplicate(self, call_id: str) -> None:
         """Set `duplicate_id` before the call opens, so that a redirected request need not wait for resources."""
-        requested = self._requested(call_id)
-        if self._request.conversation is not None and requested.target is not None:
-            head = await self._calls.ledger(ledgers.conversation(self._request.conversation)).head()
-            await self._find_equal_call(requested, head)
+        request_entry = self._build_request_entry(call_id)
+        if self._request.conversation is not None and request_entry.target is not None:
+            head = await self._call_log.ledger(ledgers.conversation(self._request.conversation)).fetch_head()
+            await self._find_duplicate(request_entry, head)
 
     # ---- conversation and parent entries -----------------------------------------------------------------------------
 
@@ -106,60 +106,62 @@ class Prerequisites:
 
         Later ToolCalls often hit another call's id, so their entries are written only when needed.
         """
-        self._entries = None
+        self._entries_task = None
         if not self._has_sent_entries:
-            self._entries = self._services.spawn(self._write_entries(call_id))
+            self._entries_task = self._services.spawn(self._write_entries(call_id))
         self._has_sent_entries = True
 
-    async def enter_repetition(self, call_id: str) -> None:
+    async def write_deferred_entries(self, call_id: str) -> None:
         """Write the entries that were deferred until the key conflict check had passed."""
         if not self._has_sent_entries:
             self.send_entries(call_id)
-            await self._may_take_over(call_id)
+            await self._ensure_entries(call_id)
 
     @property
     def has_business_key(self) -> bool:
         """Whether the call has a user-defined key. Transactions use keys too, but send nothing to a backend."""
-        return self._identity.is_key and kind_of(self._identity.first_id) != TRANSACTION
+        return self._identity.is_key and parse_call_kind(self._identity.first_id) != TRANSACTION
 
     async def _record_key_use(self, run: Run) -> None:
         if self.has_business_key and run.shares_uuid is None:
-            run.shares_uuid = await used_keys.record_start(self._calls, CallRef(run.call_id, run.incarnation))
+            run.shares_uuid = await used_keys.record_start(self._call_log, CallRef(run.call_id, run.incarnation))
 
-    async def may_try_again(self, run: Run) -> bool:
+    async def prepare_retry(self, run: Run) -> bool:
         """Complete the writes for another attempt. Return False if a rollback or a conflicting call forbids it."""
         # A rollback closes this ledger first, but cancels the call only after undoing all later calls.
-        is_in_rollback = await self._calls.ledger(ledgers.inner(str(run.lineage))).is_closed()
-        if is_in_rollback or not await self._may_take_over(run.call_id):
+        is_in_rollback = await self._call_log.ledger(ledgers.inner(str(run.lineage))).is_closed()
+        if is_in_rollback or not await self._ensure_entries(run.call_id):
             return False
         # The process that opened the call may have died before recording this.
         await self._record_key_use(run)
         return True
 
-    async def _may_take_over(self, call_id: str) -> bool:
+    async def _ensure_entries(self, call_id: str) -> bool:
         """Write or await the entries of a request that joins a call. Return whether it may start the tool."""
-        if self._entries is None:
-            self._entries = self._services.spawn(self._write_entries(call_id))
+        if self._entries_task is None:
+            self._entries_task = self._services.spawn(self._write_entries(call_id))
         try:
-            return await self._entries
+            return await self._entries_task
         except (OuterCallEndedError, SupersededError):
             return False
 
-    async def refusal_of_opener(self, call_id: str) -> NoEffect | None:
+    async def infer_opener_redirect(self, call_id: str) -> NoEffect | None:
         """For a joined call, return the redirect that the request which opened it was bound to send.
 
         Return None if that request may have started the tool instead.
         """
         conversation = self._request.conversation
-        is_own_first_run = self._identity is self._request.identity and not self._number
+        is_own_first_run = self._identity is self._request.identity and not self._run_number
         if conversation is None or not is_own_first_run:
             return None
-        if await self._may_take_over(call_id) or self.equal_call is None:
+        if await self._ensure_entries(call_id) or self.duplicate_id is None:
             return None
-        equal_calls = self._services.equal_calls
-        if not equal_calls.has_every_request_followed(conversation, self._requested(call_id), self.equal_call):
+        duplicate_calls = self._services.duplicate_calls
+        if not duplicate_calls.was_always_duplicate(
+            conversation, self._build_request_entry(call_id), self.duplicate_id
+        ):
             return None
-        return _same_as(self.equal_call)
+        return _build_redirect(self.duplicate_id)
 
     async def _write_entries(self, call_id: str) -> bool:
         """Register the call with its parent and conversation, and return whether the tool may start.
@@ -168,48 +170,50 @@ class Prerequisites:
         """
         writes: list[Awaitable[Any]] = []
         if self._request.outer is not None:
-            writes.append(self._enter_outer_call(call_id, self._request.outer))
+            writes.append(self._register_with_parent(call_id, self._request.outer))
         if self._request.conversation is not None:
-            writes.append(self._enter_conversation(call_id, self._request.conversation))
-        if self._identity.is_key and not self._number:
+            writes.append(self._register_in_conversation(call_id, self._request.conversation))
+        if self._identity.is_key and not self._run_number:
             writes.append(self._read_newest_run())
         if len(writes) == 1:
             await writes[0]  # this saves a task
         elif writes:
             await asyncio.gather(*writes)
-        return self.newest_run <= self._number and self.equal_call is None
+        return self.newest_run <= self._run_number and self.duplicate_id is None
 
-    async def _enter_outer_call(self, call_id: str, outer: Run) -> None:
+    async def _register_with_parent(self, call_id: str, parent: Run) -> None:
         """Append the call to its parent's ledger. Raise OuterCallEndedError if that ledger is closed."""
-        inner = self._calls.ledger(ledgers.inner(str(outer.lineage)))
-        keep_ms = max(run.tool.quiet_ms for run in outer.chain)
-        entered = await inner.append(InnerCallEntry(call_id, self._tool.name, outer.lineage.call_id), keep_ms=keep_ms)
-        if entered is not None and not entered.accepted:
+        nested_ledger = self._call_log.ledger(ledgers.inner(str(parent.lineage)))
+        keep_ms = max(run.tool.quiet_ms for run in parent.chain)
+        response = await nested_ledger.append(
+            InnerCallEntry(call_id, self._tool.name, parent.lineage.call_id), keep_ms=keep_ms
+        )
+        if response is not None and not response.accepted:
             raise OuterCallEndedError
 
-    async def _enter_conversation(self, call_id: str, name: str) -> None:
+    async def _register_in_conversation(self, call_id: str, name: str) -> None:
         """Append the call to its conversation's ledger.
 
         Raise OuterCallEndedError if this agent started a rollback while the call waited, or SupersededError if a newer
         exclusive run has taken over.
         """
-        conversation = self._calls.ledger(ledgers.conversation(name))
-        requested = self._requested(call_id)
+        conversation = self._call_log.ledger(ledgers.conversation(name))
+        request_entry = self._build_request_entry(call_id)
         self._entry_sent_s = asyncio.get_running_loop().time()
-        head = await conversation.append(requested, keep_ms=self._tool.quiet_ms)
+        head = await conversation.append(request_entry, keep_ms=self._tool.quiet_ms)
         await self._check_exclusive_run(head)
-        if self._waits_since is not None:
-            for later in await conversation.entries(head, self._waits_since):
-                if isinstance(later.entry, RollbackBegun) and later.entry.agent == self._services.agent:
+        if self._wait_entry_number is not None:
+            for record in await conversation.read_records(head, self._wait_entry_number):
+                if isinstance(record.entry, RollbackBegun) and record.entry.agent == self._services.agent:
                     raise OuterCallEndedError("its conversation was rolled back while it waited")
-        if requested.target is not None and self.equal_call is None:
-            await self._find_equal_call(requested, head)
+        if request_entry.target is not None and self.duplicate_id is None:
+            await self._find_duplicate(request_entry, head)
 
     async def _check_exclusive_run(self, head: LedgerHead | None) -> None:
         if self._request.exclusive_run is not None:
             await self._request.exclusive_run.check(head)
 
-    def _requested(self, call_id: str) -> CallRequested:
+    def _build_request_entry(self, call_id: str) -> CallRequested:
         """Build the conversation entry. An unkeyed finishing call adds a target digest for duplicate detection."""
         request, identity = self._request, self._identity
         digest = None
@@ -221,91 +225,95 @@ class Prerequisites:
             self._services.agent,
             outer=None if request.outer is None else request.outer.lineage.call_id,
             step=identity.step or None,
-            first_run=identity.first_id if self._number else None,
+            first_run=identity.first_id if self._run_number else None,
             note=request.note,
             target=digest,
         )
 
-    async def _find_equal_call(self, requested: CallRequested, head: LedgerHead | None) -> None:
+    async def _find_duplicate(self, request_entry: CallRequested, head: LedgerHead | None) -> None:
         """Set `duplicate_id` if this request should reuse the result of an earlier call in the conversation."""
         conversation = self._request.conversation
         if conversation is None or head is None:
             return
-        equal_calls = self._services.equal_calls
-        equal_call = await equal_calls.to_follow(conversation, head, requested, self._tool, self._replaces)
+        duplicate_calls = self._services.duplicate_calls
+        duplicate_id = await duplicate_calls.find_original(
+            conversation, head, request_entry, self._tool, self._replaced_call_id
+        )
         # This runs concurrently with the ToolCall, so the request may have moved to another call id meanwhile.
-        if requested.first_id == self._identity.first_id:
-            self.equal_call = equal_call
+        if request_entry.first_id == self._identity.first_id:
+            self.duplicate_id = duplicate_id
 
     async def _read_newest_run(self) -> None:
         """Load `newest_run` from the key's ledger: run 0 may have expired while a later run still exists."""
-        self.newest_run = await newest_run(self._calls, self._identity.first_id)
+        self.newest_run = await fetch_newest_run(self._call_log, self._identity.first_id)
 
     # ---- resource claims and prior state -----------------------------------------------------------------------------
 
-    async def enter(self, run: Run, free: list[Free]) -> bytes | None:
+    async def complete(self, run: Run, free_resources: list[FreeResource]) -> bytes | None:
         """Finish all writes for an open run, and return the prior state, if the request reads one.
 
         Raise NoEffect if the tool must not start.
         """
-        start = None
+        start_entry = None
         try:
-            start = await self._write_start(run, free)
+            start_entry = await self._write_start(run, free_resources)
         except Exception as error:  # noqa: BLE001 - `before` is the user's
             self.error = error
         if run.is_late:
-            run.apply(RunEvent.GIVEN_UP)
+            run.apply(RunEvent.ABORTED)
         else:
-            run.apply(RunEvent.REFUSED if start is None else RunEvent.ENTERED)
-        if start is not None and run.phase is Phase.RUNNING:
-            return start.before
-        if self.equal_call is not None:
-            raise _same_as(self.equal_call)
+            run.apply(RunEvent.REFUSED if start_entry is None else RunEvent.PREPARED)
+        if start_entry is not None and run.phase is RunPhase.RUNNING:
+            return start_entry.before
+        if self.duplicate_id is not None:
+            raise _build_redirect(self.duplicate_id)
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
-    async def _write_start(self, run: Run, free: list[Free]) -> StartEntry | None:
+    async def _write_start(self, run: Run, free_resources: list[FreeResource]) -> StartEntry | None:
         """Await the entries, claim the resources and store the prior state. Return None if any is rejected."""
-        if not await (self._entries or self._write_entries(run.call_id)):
+        if not await (self._entries_task or self._write_entries(run.call_id)):
             return None
-        if asyncio.get_running_loop().time() - self._entry_sent_s > OPENING_WAIT_S / 2:
+        if asyncio.get_running_loop().time() - self._entry_sent_s > CALL_OPEN_TIMEOUT_S / 2:
             # Opening took so long that a newer exclusive run may have stopped waiting for this call.
             await self._check_exclusive_run(None)
         await self._record_key_use(run)
-        if self._needs_bar() and not await bar_older_replicas(self._calls, CallRef(run.call_id, run.incarnation)):
+        if self._needs_legacy_barrier() and not await bar_older_replicas(
+            self._call_log, CallRef(run.call_id, run.incarnation)
+        ):
             return None
-        if not free:
-            await self._warn_later_undos(run)
+        if not free_resources:
+            await self._protect_from_late_undo(run)
             return StartEntry({})
-        claims = await self._services.resources.claim(run, free)
+        claims = await self._services.resources.claim(run, free_resources)
         if claims is None:
             return None
         before = None if self._request.before is None else await self._request.before()
-        start = StartEntry(claims, before)
-        starts = self._calls.ledger(ledgers.start(CallRef(run.call_id, run.incarnation)))
-        entered = await starts.append(start, keep_ms=max(around.tool.quiet_ms for around in run.chain))
-        return start if entered is not None and entered.accepted else None
+        start_entry = StartEntry(claims, before)
+        start_ledger = self._call_log.ledger(ledgers.start(CallRef(run.call_id, run.incarnation)))
+        response = await start_ledger.append(start_entry, keep_ms=max(ancestor.tool.quiet_ms for ancestor in run.chain))
+        return start_entry if response is not None and response.accepted else None
 
-    def _needs_bar(self) -> bool:
+    def _needs_legacy_barrier(self) -> bool:
         """Return whether older replicas may be running. If not, the barrier is deferred until the call is in doubt."""
         if not self._tool.finishes:
             return False
-        return self._services.unfinished.older_replicas.may_run(self._tool.name, self._calls.now_ms())
+        return self._services.open_calls.older_replicas.may_run(self._tool.name, self._call_log.now_ms())
 
-    async def _warn_later_undos(self, run: Run) -> None:
+    async def _protect_from_late_undo(self, run: Run) -> None:
         """Record this call under its target if an undone duplicate may still return a late result.
 
         That result triggers another undo, possibly in a process that has not seen this call yet. The undo finds the
         entry and escalates instead of removing this call's effect.
         """
         arguments = self._request.arguments
-        follows_an_undo = self.waiting.follows_an_undo or self._replaces is not None
-        if not follows_an_undo and not self._services.unfinished.awaits_late_answer(self._tool, arguments):
+        follows_undo = self.admission.follows_undo or self._replaced_call_id is not None
+        if not follows_undo and not self._services.open_calls.may_get_late_result(self._tool, arguments):
             return
-        target = target_of(self._tool, arguments)
+        target = compute_target(self._tool, arguments)
         if target is not None:
-            equal_calls = self._calls.ledger(ledgers.equal(*target))
-            await equal_calls.append(EqualCall(run.call_id), keep_ms=self._tool.quiet_ms)
+            target_ledger = self._call_log.ledger(ledgers.equal(*target))
+            await target_ledger.append(EqualCall(run.call_id), keep_ms=self._tool.quiet_ms)
 
 
-def _same_as(equal_call: str) -> NoEffect:
-    return NoEffect(json.dumps({SAME_AS: equal_call}))
+def _build_redirect(duplicate_id: str) -> NoEffect:
+    return NoEffect(json.dumps({SAME_AS: duplicate_id}))

@@ -16,7 +16,7 @@ A call has one or more *runs*, each with its own call_id. A request visits them 
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from epochfence.calls.call_log import Opened, Standing, is_absent, is_over
+from epochfence.calls.call_log import CallState, OpenedState, has_no_effect, is_settled
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,
@@ -32,41 +32,41 @@ from epochfence.protocol.conventions.no_effect import NoEffectKind, no_effect_re
 TAKEN_BACK = "taken back"
 """The reason in the outcome of a call whose success was undone."""
 
-Outcome = Committed | Failed | Compensating | Compensated | Escalated | Cancelled
+RunOutcome = Committed | Failed | Compensating | Compensated | Escalated | Cancelled
 
 
 @dataclass(frozen=True, slots=True)
-class RunEnd:
+class CompletedRun:
     """The inputs to the rules, for a run whose tool this request did not start."""
 
-    outcome: Outcome
-    undo: Opened | None = None
+    outcome: RunOutcome
+    undo: OpenedState | None = None
     """For a success: the state of the call that rolls it back."""
-    is_forgotten: bool = False
+    is_expired: bool = False
     """Whether the run has expired from the log since its outcome was read."""
-    is_wanted: bool = False
+    may_rerun: bool = False
     """Whether the call may run again after an undo (rule 6)."""
-    has_waited: bool = False
-    has_step_gone_on: bool | None = None
+    has_waited_for_undo: bool = False
+    has_step_advanced: bool | None = None
     """Whether the step has had a later effect (rule 7). None until checked."""
 
     @property
-    def given_up(self) -> Standing:
+    def effective_state(self) -> CallState:
         """The state of the undo call if there is one, otherwise the run's own outcome."""
         return self.outcome if self.undo is None else self.undo
 
 
-class NextStep(Enum):
-    ANSWER = auto()
+class RunAction(Enum):
+    RETURN_OUTCOME = auto()
     NEXT_RUN = auto()
-    SAME_RUN = auto()
+    REOPEN_RUN = auto()
     """The run has expired, so its call_id can be opened again."""
-    FOLLOW_EQUAL_CALL = auto()
+    FOLLOW_DUPLICATE = auto()
     WAIT_FOR_UNDO = auto()
-    ASK_ABOUT_STEP = auto()
+    CHECK_STEP = auto()
 
 
-def is_own_end(outcome: Outcome, *, has_started: bool) -> bool:
+def is_own_outcome(outcome: RunOutcome, *, has_started: bool) -> bool:
     """Rule 1: return whether the request that opened a run returns this outcome.
 
     That includes a run aborted before its tool started. Only a failure without a start falls to the other rules.
@@ -74,48 +74,48 @@ def is_own_end(outcome: Outcome, *, has_started: bool) -> bool:
     return has_started or not isinstance(outcome, Failed)
 
 
-def next_step(end: RunEnd) -> NextStep:
+def choose_action(completed: CompletedRun) -> RunAction:
     """Apply rules 2 to 7. After WAIT_FOR_UNDO or CHECK_STEP, update `completed` and call this again."""
-    if end.is_forgotten:
-        return NextStep.SAME_RUN
-    if isinstance(end.outcome, Committed) and end.undo is None:
-        return NextStep.ANSWER
-    if isinstance(end.outcome, Failed):
-        kind = no_effect_reason(end.outcome.payload).kind
+    if completed.is_expired:
+        return RunAction.REOPEN_RUN
+    if isinstance(completed.outcome, Committed) and completed.undo is None:
+        return RunAction.RETURN_OUTCOME
+    if isinstance(completed.outcome, Failed):
+        kind = no_effect_reason(completed.outcome.payload).kind
         if kind is NoEffectKind.SAME_AS:
-            return NextStep.FOLLOW_EQUAL_CALL
+            return RunAction.FOLLOW_DUPLICATE
         if kind is not NoEffectKind.REFUSED:
-            return NextStep.NEXT_RUN
-    elif not end.is_wanted or isinstance(end.given_up, Escalated | UnderWay):
-        return NextStep.ANSWER
-    elif not is_absent(end.given_up):
-        return NextStep.ANSWER if end.has_waited else NextStep.WAIT_FOR_UNDO
-    if end.has_step_gone_on is None:
-        return NextStep.ASK_ABOUT_STEP
-    return NextStep.ANSWER if end.has_step_gone_on else NextStep.NEXT_RUN
+            return RunAction.NEXT_RUN
+    elif not completed.may_rerun or isinstance(completed.effective_state, Escalated | UnderWay):
+        return RunAction.RETURN_OUTCOME
+    elif not has_no_effect(completed.effective_state):
+        return RunAction.RETURN_OUTCOME if completed.has_waited_for_undo else RunAction.WAIT_FOR_UNDO
+    if completed.has_step_advanced is None:
+        return RunAction.CHECK_STEP
+    return RunAction.RETURN_OUTCOME if completed.has_step_advanced else RunAction.NEXT_RUN
 
 
-def answer_of(end: RunEnd, *, is_undo_refused: bool) -> Outcome:
+def to_caller_outcome(completed: CompletedRun, *, is_undo_refused: bool) -> RunOutcome:
     """Return the caller's outcome. A rolled-back success shows its undo's state under the original call_id."""
-    state = end.given_up
+    state = completed.effective_state
     if isinstance(state, Compensated) and is_undo_refused:
         state = Escalated(state.call_id, state.incarnation, state.epoch, state.reason)
     if isinstance(state, Permit):
         state = Compensating(state.call_id, state.incarnation, state.epoch)
-    if end.undo is not None and isinstance(state, Compensating | Compensated | Escalated):
-        return replace(state, call_id=end.outcome.call_id, reason=TAKEN_BACK)
+    if completed.undo is not None and isinstance(state, Compensating | Compensated | Escalated):
+        return replace(state, call_id=completed.outcome.call_id, reason=TAKEN_BACK)
     return state
 
 
-def is_dead_end(end: RunEnd) -> bool:
+def is_permanent_failure(completed: CompletedRun) -> bool:
     """Return whether the caller gets a failure that no repeated request can fix without an operator."""
-    if isinstance(end.given_up, Committed | UnderWay):
+    if isinstance(completed.effective_state, Committed | UnderWay):
         return False
-    if end.has_step_gone_on or isinstance(end.given_up, Escalated):
+    if completed.has_step_advanced or isinstance(completed.effective_state, Escalated):
         return True
-    return not end.is_wanted and not isinstance(end.outcome, Failed)
+    return not completed.may_rerun and not isinstance(completed.outcome, Failed)
 
 
-def is_final(outcome: Outcome) -> bool:
+def is_final(outcome: RunOutcome) -> bool:
     """Return whether the outcome is final for the caller. If not, its conversation is notified later."""
-    return is_over(outcome) or isinstance(outcome, Committed | Failed)
+    return is_settled(outcome) or isinstance(outcome, Committed | Failed)

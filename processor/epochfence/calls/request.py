@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.exclusive_runs import ExclusiveRun
-from epochfence.calls.finishing.duplicate_calls import DuplicateCalls
+from epochfence.calls.finishing.duplicate_calls import DuplicateDetector
 from epochfence.calls.identity import Identity
 from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.repetition_rules import Outcome as Outcome
+from epochfence.calls.repetition_rules import RunOutcome as RunOutcome
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.run_state import Run, RunningCall
@@ -69,7 +69,7 @@ class Request:
 class Ended(NamedTuple):
     """The result of a request. `run` is None if another request opened the call."""
 
-    outcome: Outcome
+    outcome: RunOutcome
     run: Run | None
 
 
@@ -77,40 +77,42 @@ class Ended(NamedTuple):
 class Services:
     """The components shared by all calls of a process."""
 
-    calls: CallLog
+    call_log: CallLog
     agent: str
-    unfinished: OpenCalls
+    open_calls: OpenCalls
     resources: Resources
     rollback: RollbackExecutor
-    running: RunningTools
+    running_tools: RunningTools
     wait_timeout_ms: int
-    equal_calls: DuplicateCalls
-    until_current: Callable[[], Awaitable[None]]
+    duplicate_calls: DuplicateDetector
+    wait_until_current: Callable[[], Awaitable[None]]
     """Waits until `open_calls` reflects every decision committed so far. Raises ClusterError."""
-    slots: Bulkhead = field(default_factory=Bulkhead, kw_only=True)
+    thread_slots: Bulkhead = field(default_factory=Bulkhead, kw_only=True)
 
     def request_slot(self, request: Request, *, is_retry: bool) -> Slot | None:
         """Queue for a thread if the tool needs one. Retries have priority, since their timeout is already running."""
         if not request.needs_thread:
             return None
-        outer_runs = [] if request.outer is None else request.outer.chain
-        depth = sum(run.slot is not None for run in outer_runs)
-        return self.slots.request(request.tool.name, depth, goes_first=is_retry)
+        ancestors = [] if request.outer is None else request.outer.chain
+        depth = sum(run.slot is not None for run in ancestors)
+        return self.thread_slots.request(request.tool.name, depth, goes_first=is_retry)
 
-    def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+    def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         """Start a task that shutdown waits for. Its exception is left to whoever awaits it."""
-        return self.running.spawn(work)
+        return self.running_tools.spawn(coroutine)
 
-    def call_run(self, history: CallHistory) -> CallRun:
+    def create_call_run(self, history: CallHistory) -> CallRun:
         """Create the planner object that sends the events of the call watched by `history`."""
-        return CallRun(self.calls.connection, history, self.calls.source, self.calls.answer_timeout_ms, self.running)
+        return CallRun(
+            self.call_log.connection, history, self.call_log.source, self.call_log.answer_timeout_ms, self.running_tools
+        )
 
-    def opened_ms(self, call_id: str) -> int:
+    def get_opened_ms(self, call_id: str) -> int:
         """Return when the call opened, in log time, or the current time if that decision has not been read yet."""
-        call = self.unfinished.calls.get(call_id)
-        return self.calls.now_ms() if call is None or call.opened_ms is None else call.opened_ms
+        call = self.open_calls.calls.get(call_id)
+        return self.call_log.now_ms() if call is None or call.opened_ms is None else call.opened_ms
 
     def record_heartbeat(self, run: Run) -> None:
         """Notify other replicas that the tool is still running."""
-        heartbeats = self.calls.ledger(ledgers.heartbeats(CallRef(run.call_id, run.incarnation)))
+        heartbeats = self.call_log.ledger(ledgers.heartbeats(CallRef(run.call_id, run.incarnation)))
         self.spawn(heartbeats.append(Heartbeat(round(run.paused_s * 1000)), keep_ms=run.tool.quiet_ms))

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from epochfence.calls.call_log import CallLog, read
+from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead, name_in_log
 from epochfence.clients.planner_call import next_until
@@ -23,10 +23,10 @@ from epochfence.protocol.conventions import fleet
 from epochfence.protocol.conventions.fleet import QueueEntry, QueueJoined, QueueLeft
 from epochfence.protocol.ledgers import PREFIX, ledger_answer
 
-_PATIENCE_S = 1.0
+_STALL_TIMEOUT_PER_TICKET_S = 1.0
 """Multiplied by the number of tickets ahead, so that waiters behind a dead process do not all jump at once."""
-_MAX_PATIENCE_S = 5.0
-_MAX_ENTRIES_BACK = 512
+_MAX_STALL_TIMEOUT_S = 5.0
+_MAX_LOOKBACK_ENTRIES = 512
 
 
 class TicketsAhead:
@@ -34,104 +34,106 @@ class TicketsAhead:
 
     def __init__(self, ticket: int) -> None:
         self._ticket = ticket
-        self._joined: dict[int, str] = {}
-        self._left: set[int] = set()
-        self.served = 0
+        self._call_id_by_ticket: dict[int, str] = {}
+        self._withdrawn: set[int] = set()
+        self.last_served = 0
 
-    def take(self, number: int, entry: QueueEntry) -> None:
+    def apply(self, number: int, entry: QueueEntry) -> None:
         if isinstance(entry, QueueJoined):
             if number < self._ticket:
-                self._joined[number] = entry.call_id
+                self._call_id_by_ticket[number] = entry.call_id
         elif entry.had_turn:
-            self.served = max(self.served, entry.ticket)
+            self.last_served = max(self.last_served, entry.ticket)
         else:
-            self._left.add(entry.ticket)
+            self._withdrawn.add(entry.ticket)
 
     @property
     def call_ids(self) -> list[str]:
         """The waiting calls, in queue order."""
-        waiting = sorted(self._joined.keys() - self._left)
-        return [self._joined[ticket] for ticket in waiting if ticket > self.served]
+        waiting = sorted(self._call_id_by_ticket.keys() - self._withdrawn)
+        return [self._call_id_by_ticket[ticket] for ticket in waiting if ticket > self.last_served]
 
 
-def watch_queue(calls: CallLog, resource: str) -> Watch:
-    return calls.connection.watch(PREFIX + name_in_log(fleet.queue(resource).name))
+def watch_queue(call_log: CallLog, resource: str) -> Watch:
+    return call_log.connection.watch(PREFIX + name_in_log(fleet.queue(resource).name))
 
 
-def _entry_in(committed: CommittedDecision) -> tuple[int, QueueEntry | None]:
+def _parse_queue_entry(committed: CommittedDecision) -> tuple[int, QueueEntry | None]:
     """Return (position, entry) for the append in this decision. The entry is None if nothing was appended."""
-    answer = ledger_answer(committed.decision)
-    if answer is None:
+    response = ledger_answer(committed.decision)
+    if response is None:
         return 0, None
-    return answer.ledger.entries, fleet.queue("").parse(read(answer.body))
+    return response.ledger.entries, fleet.queue("").parse(parse_json_object(response.body))
 
 
-def is_ticket_of_another(committed: CommittedDecision, waiter: str) -> bool:
+def is_foreign_ticket(committed: CommittedDecision, waiter_id: str) -> bool:
     """Return whether the decision issues a ticket to a process other than `waiter_id`."""
-    _, entry = _entry_in(committed)
-    return isinstance(entry, QueueJoined) and entry.waiter != waiter
+    _, entry = _parse_queue_entry(committed)
+    return isinstance(entry, QueueJoined) and entry.waiter != waiter_id
 
 
 class Ticket:
     """One call's position in a resource's queue. `is_running` tests whether a call_id is known to be running."""
 
-    def __init__(self, calls: CallLog, resource: str, waiter: str, is_running: Callable[[str], bool]) -> None:
-        self._calls = calls
+    def __init__(self, call_log: CallLog, resource: str, waiter_id: str, is_running: Callable[[str], bool]) -> None:
+        self._call_log = call_log
         self._resource = resource
-        self._waiter = waiter
+        self._waiter_id = waiter_id
         self._is_running = is_running
-        self._ledger = calls.ledger(fleet.queue(resource))
+        self._ledger = call_log.ledger(fleet.queue(resource))
         self._number: int | None = None
         self._had_turn = False
         self.has_waited = False
         """Whether another ticket was in front."""
 
-    async def wait(self, call_id: str, until_free: Callable[[], Awaitable[object]], until_s: float) -> None:
+    async def wait(self, call_id: str, wait_until_free: Callable[[], Awaitable[object]], deadline_s: float) -> None:
         """Join the queue and wait for this ticket's turn or the deadline.
 
         `wait_until_free` must block until no call holds the resource.
         """
-        with watch_queue(self._calls, self._resource) as watch:
-            head = await self._ledger.append(QueueJoined(call_id, self._waiter))
+        with watch_queue(self._call_log, self._resource) as watch:
+            head = await self._ledger.append(QueueJoined(call_id, self._waiter_id))
             if head is None or not head.accepted:
                 return
             self._number = head.count
-            ahead = await self._read_ahead(head)
+            ahead = await self._read_tickets_ahead(head)
             self.has_waited = bool(ahead.call_ids)
             is_free = False
             while ahead.call_ids:
-                if asyncio.get_running_loop().time() >= until_s:
+                if asyncio.get_running_loop().time() >= deadline_s:
                     return
-                if await self._wait_for_move(ahead, watch, until_s) or any(map(self._is_running, ahead.call_ids)):
+                if await self._wait_for_progress(ahead, watch, deadline_s) or any(
+                    map(self._is_running, ahead.call_ids)
+                ):
                     is_free = False
                 elif is_free:
                     # The queue stayed stalled after the resource became free, so jump it.
                     break
                 else:
-                    await until_free()
+                    await wait_until_free()
                     is_free = True
             self._had_turn = True
 
-    async def _read_ahead(self, head: LedgerHead) -> TicketsAhead:
+    async def _read_tickets_ahead(self, head: LedgerHead) -> TicketsAhead:
         ahead = TicketsAhead(head.count)
         # Older entries may have been archived.
         with suppress(LogError):
-            async for numbered in self._ledger.newest_first(head):
-                ahead.take(numbered.number, numbered.entry)
-                if numbered.number - 1 <= max(ahead.served, head.count - _MAX_ENTRIES_BACK):
+            async for record in self._ledger.iter_newest_first(head):
+                ahead.apply(record.number, record.entry)
+                if record.number - 1 <= max(ahead.last_served, head.count - _MAX_LOOKBACK_ENTRIES):
                     break
         return ahead
 
-    async def _wait_for_move(self, ahead: TicketsAhead, watch: Watch, until_s: float) -> bool:
+    async def _wait_for_progress(self, ahead: TicketsAhead, watch: Watch, deadline_s: float) -> bool:
         """Wait for a ticket ahead to leave. Return False on timeout."""
-        waiting = len(ahead.call_ids)
-        patience_s = min(waiting * _PATIENCE_S, _MAX_PATIENCE_S)
-        until_s = min(until_s, asyncio.get_running_loop().time() + patience_s)
-        while committed := await next_until(watch, until_s):
-            number, entry = _entry_in(committed)
+        initial_count = len(ahead.call_ids)
+        stall_timeout_s = min(initial_count * _STALL_TIMEOUT_PER_TICKET_S, _MAX_STALL_TIMEOUT_S)
+        deadline_s = min(deadline_s, asyncio.get_running_loop().time() + stall_timeout_s)
+        while committed := await next_until(watch, deadline_s):
+            number, entry = _parse_queue_entry(committed)
             if entry is not None:
-                ahead.take(number, entry)
-            if len(ahead.call_ids) < waiting:
+                ahead.apply(number, entry)
+            if len(ahead.call_ids) < initial_count:
                 return True
         return False
 

@@ -24,8 +24,8 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent, is_over, ref_of
-from epochfence.calls.resource_queue import Ticket, is_ticket_of_another, watch_queue
+from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled, to_call_ref
+from epochfence.calls.resource_queue import Ticket, is_foreign_ticket, watch_queue
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.cluster_retries import pauses_s
@@ -41,10 +41,10 @@ from epochfence.protocol.conventions.relations import CLAIMS, LINEAGE, OUTER, un
 from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.bounded_dict import BoundedDict
 
-CHANGED_SINCE = "a later call has changed the resource"
-OUTER_STAYS = "its outer call has the same resource, and the effect of that call stays"
-_REMEMBERED = 10_000
-_CONTENDED_S = 5.0
+RESOURCE_CHANGED_REASON = "a later call has changed the resource"
+PARENT_EFFECT_REASON = "its outer call has the same resource, and the effect of that call stays"
+_CACHE_SIZE = 10_000
+_CONTENTION_WINDOW_S = 5.0
 """How long calls keep using the cross-process queue after contention was last seen."""
 
 
@@ -52,16 +52,16 @@ class BusyError(EpochfenceError):
     """The wait for an earlier call timed out. The waiting call was not opened."""
 
     def __init__(self, earlier: str | None) -> None:
-        named = "" if earlier is None else f" ({earlier})"
-        super().__init__(f"an earlier call on the same resource{named} is not over yet")
+        suffix = "" if earlier is None else f" ({earlier})"
+        super().__init__(f"an earlier call on the same resource{suffix} is not over yet")
 
 
-class Free(NamedTuple):
+class FreeResource(NamedTuple):
     """A resource that was free when its ledger had `entry_count` entries."""
 
     name: str
-    entries: int
-    top: CallRef | None
+    entry_count: int
+    last_writer: CallRef | None
     """The newest claimant whose effect may still exist."""
 
 
@@ -74,50 +74,50 @@ class _LaterEffect(NamedTuple):
 class Resources:
     """Waits for and claims resources on behalf of one process's calls and undos."""
 
-    def __init__(self, calls: CallLog) -> None:
-        self._calls = calls
+    def __init__(self, call_log: CallLog) -> None:
+        self._call_log = call_log
         self._queues: dict[tuple[str, str], OrderedDict[asyncio.Event, None]] = {}
-        self._succeeded: BoundedDict[tuple[str, int], None] = BoundedDict(_REMEMBERED)
-        self._waiter = new_id()[:12]
+        self._succeeded: BoundedDict[tuple[str, int], None] = BoundedDict(_CACHE_SIZE)
+        self._waiter_id = new_id()[:12]
         """Identifies this process in cross-process queues."""
         self._contended_until_s: OrderedDict[str, float] = OrderedDict()
         self._queue_watches: dict[str, Watch] = {}
         """Subscriptions that reveal other processes' tickets for the resources that local calls wait for."""
 
-    def note_success(self, state: Committed) -> None:
+    def record_success(self, state: Committed) -> None:
         """Cache a success, saving the next call on the resource a state query."""
         self._succeeded[state.call_id, state.incarnation] = None
 
     # ---- in-process queue --------------------------------------------------------------------------------------------
 
-    def join_queue(self, place: tuple[str, str]) -> asyncio.Event:
+    def join_queue(self, queue_key: tuple[str, str]) -> asyncio.Event:
         """Join the queue for (resource name, group). Return an event that is set on reaching the front."""
         is_first = asyncio.Event()
-        queue = self._queues.setdefault(place, OrderedDict())
+        queue = self._queues.setdefault(queue_key, OrderedDict())
         if not queue:
             is_first.set()
         queue[is_first] = None
         return is_first
 
-    def leave_queue(self, place: tuple[str, str], is_first: asyncio.Event) -> None:
+    def leave_queue(self, queue_key: tuple[str, str], is_first: asyncio.Event) -> None:
         """Wake the next local waiter, or delete the queue if it is empty."""
-        queue = self._queues[place]
+        queue = self._queues[queue_key]
         del queue[is_first]
         if queue:
             next(iter(queue)).set()
             return
-        del self._queues[place]
-        name, group = place
+        del self._queues[queue_key]
+        name, group = queue_key
         if not group and name in self._queue_watches:
             self.update_contention(name)
             self._queue_watches.pop(name).__exit__(None, None, None)
 
     # ---- cross-process queue -----------------------------------------------------------------------------------------
 
-    def note_contention(self, name: str) -> None:
-        self._contended_until_s[name] = asyncio.get_running_loop().time() + _CONTENDED_S
+    def record_contention(self, name: str) -> None:
+        self._contended_until_s[name] = asyncio.get_running_loop().time() + _CONTENTION_WINDOW_S
         self._contended_until_s.move_to_end(name)
-        if len(self._contended_until_s) > _REMEMBERED:
+        if len(self._contended_until_s) > _CACHE_SIZE:
             self._contended_until_s.popitem(last=False)
 
     def update_contention(self, name: str) -> bool:
@@ -126,250 +126,273 @@ class Resources:
         Call this only from the front of the local queue.
         """
         if name not in self._queue_watches:
-            self._queue_watches[name] = watch_queue(self._calls, name).__enter__()
+            self._queue_watches[name] = watch_queue(self._call_log, name).__enter__()
         # The next log request will raise the error.
         with suppress(EpochfenceError):
             while (committed := next_now(self._queue_watches[name])) is not None:
-                if is_ticket_of_another(committed, self._waiter):
-                    self.note_contention(name)
+                if is_foreign_ticket(committed, self._waiter_id):
+                    self.record_contention(name)
         return asyncio.get_running_loop().time() < self._contended_until_s.get(name, -math.inf)
 
-    def ticket(self, name: str, is_running: Callable[[str], bool]) -> Ticket:
-        return Ticket(self._calls, name, self._waiter, is_running)
+    def create_ticket(self, name: str, is_running: Callable[[str], bool]) -> Ticket:
+        return Ticket(self._call_log, name, self._waiter_id, is_running)
 
     # ---- claims ------------------------------------------------------------------------------------------------------
 
-    async def free(self, name: str, own: Collection[str], until_s: float | None) -> Free | None:
+    async def wait_until_free(
+        self, name: str, exempt_ids: Collection[str], deadline_s: float | None
+    ) -> FreeResource | None:
         """Wait until no call outside `exempt_ids` holds the resource. Raise BusyError at the deadline.
 
         Without a deadline, return None instead of waiting.
         """
-        claims = self._calls.ledger(ledgers.resource(name))
+        claims = self._call_log.ledger(ledgers.resource(name))
         while True:
             head = await claims.require_head("resource=")
-            newest = await claims.newest(head)
+            newest = await claims.read_newest_record(head)
             if newest is None:
-                return Free(name, head.count, None)
+                return FreeResource(name, head.count, None)
             claim = newest.entry
             has_waited = False
-            top = claim.position.below
+            last_writer = claim.position.below
             # The resource is held by the newest claimant and by those of its parents that claimed it too.
             for holder in (claim.call, *claim.position.under):
                 state = None
-                if holder.call_id not in own and holder not in self._succeeded:
-                    state = await self._calls.state(holder.call_id)
-                    free_at_ms = 0 if is_over(state) else await _free_at_ms(holder, claims, head)
-                    if not await self._has_left(state, free_at_ms):
-                        if until_s is None:
+                if holder.call_id not in exempt_ids and holder not in self._succeeded:
+                    state = await self._call_log.fetch_state(holder.call_id)
+                    expiry_ms = 0 if is_settled(state) else await _read_claim_expiry_ms(holder, claims, head)
+                    if not await self._has_released(state, expiry_ms):
+                        if deadline_s is None:
                             return None
-                        await self._until_left(holder.call_id, free_at_ms, until_s)
+                        await self._wait_for_release(holder.call_id, expiry_ms, deadline_s)
                         has_waited = True
-                if holder is claim.call and not is_absent(state):
+                if holder is claim.call and not has_no_effect(state):
                     # If the claimant is an undo that has not succeeded, the original call's effect remains.
-                    top = claim.undoes or holder
+                    last_writer = claim.undoes or holder
             if has_waited:
                 # Another call may have claimed the resource during the wait.
                 continue
-            if claim.call.call_id in own or not await self._is_undo_running(claim):
-                return Free(name, head.count, top)
-            if until_s is None:
+            if claim.call.call_id in exempt_ids or not await self._is_undo_running(claim):
+                return FreeResource(name, head.count, last_writer)
+            if deadline_s is None:
                 return None
-            await self._until_lease_ends(claim, until_s)
+            await self._wait_for_undo_lease(claim, deadline_s)
 
     async def _is_undo_running(self, claim: Claim) -> bool:
         if claim.undoes is None:
             return False
-        lease = await self._calls.ledger(ledgers.undos(claim.call)).read_newest()
-        return lease is not None and self._calls.now_ms() < lease.runs_until_ms
+        lease = await self._call_log.ledger(ledgers.undos(claim.call)).fetch_newest_entry()
+        return lease is not None and self._call_log.now_ms() < lease.runs_until_ms
 
-    async def _until_lease_ends(self, claim: Claim, until_s: float) -> None:
-        pauses = pauses_s()
+    async def _wait_for_undo_lease(self, claim: Claim, deadline_s: float) -> None:
+        delays = pauses_s()
         while await self._is_undo_running(claim):
-            left_s = until_s - asyncio.get_running_loop().time()
-            if left_s <= 0:
+            remaining_s = deadline_s - asyncio.get_running_loop().time()
+            if remaining_s <= 0:
                 raise BusyError(claim.call.call_id)
-            await asyncio.sleep(min(next(pauses), left_s))
+            await asyncio.sleep(min(next(delays), remaining_s))
 
-    async def _has_left(self, state: Standing | None, free_at_ms: float) -> bool:
+    async def _has_released(self, state: CallState | None, expiry_ms: float) -> bool:
         """Return whether a call has released its resources.
 
         An escalated call holds them only while its requests can still land or its undo is being retried.
         """
-        if is_over(state):
+        if is_settled(state):
             return True
         # Here `Compensated` is unsettled: it got a late result, which may need an operator too.
         if not isinstance(state, Escalated | Compensated):
             return False
-        return self._calls.now_ms() >= free_at_ms or await self._calls.refusal(state) is not None
+        return self._call_log.now_ms() >= expiry_ms or await self._call_log.fetch_undo_refusal(state) is not None
 
-    async def _until_left(self, call_id: str, free_at_ms: float, until_s: float) -> None:
+    async def _wait_for_release(self, call_id: str, expiry_ms: float, deadline_s: float) -> None:
         """Wait until the call releases the resource or a future `expiry_ms` passes. Raise BusyError at the deadline."""
         loop = asyncio.get_running_loop()
-        free_in_s = (free_at_ms - self._calls.now_ms()) / 1000
-        look_until_s = min(until_s, loop.time() + free_in_s + 0.01) if free_in_s > 0 else until_s
-        async with aclosing(self._calls.states(call_id, look_until_s)) as states:
+        expires_in_s = (expiry_ms - self._call_log.now_ms()) / 1000
+        watch_deadline_s = min(deadline_s, loop.time() + expires_in_s + 0.01) if expires_in_s > 0 else deadline_s
+        async with aclosing(self._call_log.watch_states(call_id, watch_deadline_s)) as states:
             async for state in states:
-                if await self._has_left(state, free_at_ms):
+                if await self._has_released(state, expiry_ms):
                     return
-        if look_until_s == until_s:
+        if watch_deadline_s == deadline_s:
             raise BusyError(call_id)
 
-    async def claim(self, run: Run, free: Sequence[Free]) -> dict[str, ClaimPosition] | None:
+    async def claim(self, run: Run, free_resources: Sequence[FreeResource]) -> dict[str, ClaimPosition] | None:
         """Claim the resources for an open call. Return its claim positions, or None if it lost a race."""
-        around = [] if run.outer is None else run.outer.chain
+        ancestors = [] if run.parent is None else run.parent.chain
         free_after_ms = None
         if run.tool.undo is None:
             free_after_ms = run.tool.quiet_ms
         positions = {}
-        for resource in free:
-            under = (CallRef(outer.call_id, outer.incarnation) for outer in around if resource.name in outer.resources)
-            position = positions[resource.name] = ClaimPosition(resource.top, tuple(under))
+        for resource in free_resources:
+            parent_holders = (
+                CallRef(parent.call_id, parent.incarnation) for parent in ancestors if resource.name in parent.resources
+            )
+            position = positions[resource.name] = ClaimPosition(resource.last_writer, tuple(parent_holders))
             claim = Claim(CallRef(run.call_id, run.incarnation), position, free_after_ms=free_after_ms)
-            if not await self._enter(resource, claim, run.tool.quiet_ms):
-                self.note_contention(resource.name)
+            if not await self._append_claim(resource, claim, run.tool.quiet_ms):
+                self.record_contention(resource.name)
                 return None
         return positions
 
-    async def _enter(self, free: Free, claim: Claim, keep_ms: int) -> bool:
+    async def _append_claim(self, resource: FreeResource, claim: Claim, keep_ms: int) -> bool:
         """Append the claim, or return False if the resource was claimed since it was seen free."""
-        claims = self._calls.ledger(ledgers.resource(free.name))
-        entered = await claims.append(claim, expect=free.entries, keep_ms=keep_ms)
-        return entered is not None and entered.accepted
+        claims = self._call_log.ledger(ledgers.resource(resource.name))
+        response = await claims.append(claim, expect=resource.entry_count, keep_ms=keep_ms)
+        return response is not None and response.accepted
 
     # ---- undo conflicts ----------------------------------------------------------------------------------------------
 
-    async def claim_again(
+    async def claim_for_undo(
         self, undo: CallRef, call: CallRef, positions: Mapping[str, ClaimPosition], keep_ms: int
     ) -> None:
         """Claim the resources of `call` for its undo. Raise PersonNeeded if one has changed since."""
         while True:
-            free = [await self._unchanged(name, undo, call, positions[name]) for name in sorted(positions)]
-            for resource in free:
-                if not await self._enter(resource, Claim(undo, positions[resource.name], undoes=call), keep_ms):
+            free_resources = [
+                await self._wait_until_undoable(name, undo, call, positions[name]) for name in sorted(positions)
+            ]
+            for resource in free_resources:
+                if not await self._append_claim(resource, Claim(undo, positions[resource.name], undoes=call), keep_ms):
                     break
             else:
                 return
 
-    async def _unchanged(self, name: str, undo: CallRef, call: CallRef, position: ClaimPosition) -> Free:
+    async def _wait_until_undoable(
+        self, name: str, undo: CallRef, call: CallRef, position: ClaimPosition
+    ) -> FreeResource:
         """Wait until the resource is free for an undo. Raise PersonNeeded if a later call may have changed it."""
-        own = {undo.call_id, call.call_id, *(outer.call_id for outer in position.under)}
+        exempt_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.under)}
         awaited: list[CallRef] = []
         while True:
-            free = await self.free(name, own, math.inf)
-            assert free is not None
-            if not free.entries:
+            resource = await self.wait_until_free(name, exempt_ids, math.inf)
+            assert resource is not None
+            if not resource.entry_count:
                 raise PersonNeeded("the log has forgotten the later calls on the resource")
-            later = await self._later_effect(name, free.top, call, position.below, ())
-            if later is None:
+            later_effect = await self._find_later_effect(name, resource.last_writer, call, position.below, ())
+            if later_effect is None:
                 break
-            if later.call is None or later.call in awaited:
-                raise PersonNeeded(CHANGED_SINCE)
-            awaited.append(later.call)
-            await self._until_undo_ends(later.call)
-        if await self._has_outer_effect(position, ()):
-            raise PersonNeeded(OUTER_STAYS)
-        return free
+            if later_effect.call is None or later_effect.call in awaited:
+                raise PersonNeeded(RESOURCE_CHANGED_REASON)
+            awaited.append(later_effect.call)
+            await self._wait_for_undo(later_effect.call)
+        if await self._has_parent_effect(position, ()):
+            raise PersonNeeded(PARENT_EFFECT_REASON)
+        return resource
 
-    async def _until_undo_ends(self, call: CallRef) -> None:
+    async def _wait_for_undo(self, call: CallRef) -> None:
         """If the call is being rolled back, wait until its undo completes or is escalated."""
-        async with aclosing(self._calls.states(undo_id(call.call_id))) as states:
+        async with aclosing(self._call_log.watch_states(undo_id(call.call_id))) as states:
             async for state in states:
                 if not isinstance(state, Permit | Compensating):
                     return
 
-    async def until_outer_calls_end(self, call: CallRef, exempt: Collection[str]) -> None:
+    async def wait_for_parents(self, call: CallRef, exempt_ids: Collection[str]) -> None:
         """Wait for running parents that share a resource with `call`, since its undo could overwrite their writes.
 
         `exempt_ids` are the parents that requested this rollback or are part of it.
         """
-        positions = await self.positions_of(call)
-        for outer in sorted({outer for position in positions.values() for outer in position.under}):
-            if outer.call_id in exempt:
+        positions = await self.fetch_claim_positions(call)
+        for parent in sorted({parent for position in positions.values() for parent in position.under}):
+            if parent.call_id in exempt_ids:
                 continue
-            async with aclosing(self._calls.states(outer.call_id)) as states:
+            async with aclosing(self._call_log.watch_states(parent.call_id)) as states:
                 async for state in states:
-                    if not isinstance(state, Permit | Compensating) or await self._has_undo_begun(outer):
+                    if not isinstance(state, Permit | Compensating) or await self._has_undo_started(parent):
                         break
 
-    async def held_around(self, call: CallRef) -> set[str]:
+    async def fetch_chain_resources(self, call: CallRef) -> set[str]:
         """Return the resource names claimed by the call and its ancestors."""
         names: set[str] = set()
-        seen = set()
+        visited = set()
         with suppress(LogError):  # an archived call holds nothing
-            while call not in seen:
-                seen.add(call)
-                labels = (await self._calls.tool_call(*call)).labels
+            while call not in visited:
+                visited.add(call)
+                labels = (await self._call_log.fetch_tool_call(*call)).labels
                 if CLAIMS in labels:
-                    names.update(await self.positions_of(call))
-                outer = await self._calls.state(labels[OUTER]) if OUTER in labels else None
-                if outer is None or isinstance(outer, Cancelled):
+                    names.update(await self.fetch_claim_positions(call))
+                parent = await self._call_log.fetch_state(labels[OUTER]) if OUTER in labels else None
+                if parent is None or isinstance(parent, Cancelled):
                     break
-                call = ref_of(outer)
+                call = to_call_ref(parent)
         return names
 
-    async def _has_undo_begun(self, call: CallRef) -> bool:
-        lineage = (await self._calls.tool_call(*call)).labels.get(LINEAGE, str(call))
+    async def _has_undo_started(self, call: CallRef) -> bool:
+        lineage = (await self._call_log.fetch_tool_call(*call)).labels.get(LINEAGE, str(call))
         # An undo starts by closing the call's ledger of nested calls.
-        return await self._calls.ledger(ledgers.inner(lineage)).is_closed()
+        return await self._call_log.ledger(ledgers.inner(lineage)).is_closed()
 
-    async def _has_outer_effect(self, position: ClaimPosition, going: Collection[str]) -> bool:
+    async def _has_parent_effect(self, position: ClaimPosition, rollback_ids: Collection[str]) -> bool:
         """Return whether a parent on the resource succeeded or was kept, and is not being rolled back."""
-        for outer in position.under:
-            state = await self._calls.state(outer.call_id)
+        for parent in position.under:
+            state = await self._call_log.fetch_state(parent.call_id)
             if isinstance(state, Kept):
                 return True
-            if isinstance(state, Committed) and outer.call_id not in going and not await self._has_undo_begun(outer):
+            if (
+                isinstance(state, Committed)
+                and parent.call_id not in rollback_ids
+                and not await self._has_undo_started(parent)
+            ):
                 return True
         return False
 
-    async def is_changed_since(self, call: CallRef, going: Collection[str]) -> bool:
+    async def has_undo_conflict(self, call: CallRef, rollback_ids: Collection[str]) -> bool:
         """Return, without waiting, whether the call's undo would be refused even after undoing `rollback_ids`."""
-        for name, position in (await self.positions_of(call)).items():
-            claim = await self._calls.ledger(ledgers.resource(name)).read_newest()
-            top = None
+        for name, position in (await self.fetch_claim_positions(call)).items():
+            claim = await self._call_log.ledger(ledgers.resource(name)).fetch_newest_entry()
+            last_writer = None
             if claim is not None:
-                top = claim.undoes or claim.call
-            is_within = claim is not None and call in claim.position.under
-            if not is_within and await self._later_effect(name, top, call, position.below, going) is not None:
+                last_writer = claim.undoes or claim.call
+            is_nested_claim = claim is not None and call in claim.position.under
+            if (
+                not is_nested_claim
+                and await self._find_later_effect(name, last_writer, call, position.below, rollback_ids) is not None
+            ):
                 return True
-            if await self._has_outer_effect(position, going):
+            if await self._has_parent_effect(position, rollback_ids):
                 return True
         return False
 
-    async def _later_effect(
-        self, name: str, top: CallRef | None, call: CallRef, below: CallRef | None, going: Collection[str]
+    async def _find_later_effect(
+        self,
+        name: str,
+        last_writer: CallRef | None,
+        call: CallRef,
+        previous_writer: CallRef | None,
+        rollback_ids: Collection[str],
     ) -> _LaterEffect | None:
         """Return the newest change that a later call may have made, or None. Expired calls count as changes.
 
         Follow the claim links back from `last_writer` to `call` or its `previous_writer`, ignoring `rollback_ids`,
         which are about to be undone.
         """
-        while top not in (call, below):
-            if top is None or (top.call_id not in going and await self._calls.has_effect(top.call_id) is not False):
-                return _LaterEffect(top)
-            position = (await self.positions_of(top)).get(name)
+        while last_writer not in (call, previous_writer):
+            if last_writer is None or (
+                last_writer.call_id not in rollback_ids
+                and await self._call_log.may_have_effect(last_writer.call_id) is not False
+            ):
+                return _LaterEffect(last_writer)
+            position = (await self.fetch_claim_positions(last_writer)).get(name)
             if position is None:
                 return _LaterEffect(None)
-            top = position.below
+            last_writer = position.below
         return None
 
-    async def positions_of(self, call: CallRef) -> Mapping[str, ClaimPosition]:
+    async def fetch_claim_positions(self, call: CallRef) -> Mapping[str, ClaimPosition]:
         """Return the call's claim positions by resource name. Empty if its tool has not started."""
-        start = await self._calls.ledger(ledgers.start(call)).read_newest()
+        start = await self._call_log.ledger(ledgers.start(call)).fetch_newest_entry()
         if start is None:
             return {}
         return start.claims
 
 
-async def _free_at_ms(holder: CallRef, claims: TypedLedger[Claim], head: LedgerHead) -> float:
+async def _read_claim_expiry_ms(holder: CallRef, claims: TypedLedger[Claim], head: LedgerHead) -> float:
     """Return when the claim expires if its holder is escalated: infinity, unless the tool has no undo.
 
     Only the holder's original claim stores this, so skip later claims by its nested calls and compensation.
     """
-    async for numbered in claims.newest_first(head):
-        claim = numbered.entry
+    async for record in claims.iter_newest_first(head):
+        claim = record.entry
         if claim.call == holder and claim.undoes != holder:
-            return math.inf if claim.free_after_ms is None else numbered.at_ms + claim.free_after_ms
+            return math.inf if claim.free_after_ms is None else record.at_ms + claim.free_after_ms
     return math.inf
 
 
@@ -380,7 +403,7 @@ class ResourceWait:
         self,
         resources: Resources,
         names: Collection[str],
-        outer: Run | None,
+        parent: Run | None,
         is_running: Callable[[str], bool],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
@@ -389,63 +412,63 @@ class ResourceWait:
         self._tickets: dict[str, Ticket] = {}
         self._resources = resources
         self._names = sorted(names)
-        around = [] if outer is None else outer.chain
-        self._own = {run.call_id for run in around}
+        ancestors = [] if parent is None else parent.chain
+        self._ancestor_ids = {run.call_id for run in ancestors}
         # Nested calls get a separate queue. Queuing behind a call that waits for their parent would deadlock.
-        self._group = next((run.call_id for run in around if run.resources), "")
-        self._joined: dict[tuple[str, str], asyncio.Event] = {}
+        self._queue_group = next((run.call_id for run in ancestors if run.resources), "")
+        self._joined_queues: dict[tuple[str, str], asyncio.Event] = {}
 
-    async def join(self, place: tuple[str, str], until_s: float | None) -> bool:
+    async def join(self, queue_key: tuple[str, str], deadline_s: float | None) -> bool:
         """Wait to reach the front of a local queue. Raise BusyError at the deadline.
 
         Without a deadline, return whether the call is at the front. It keeps its position either way.
         """
-        if place not in self._joined:
-            self._joined[place] = self._resources.join_queue(place)
-        is_first = self._joined[place]
-        if until_s is not None:
+        if queue_key not in self._joined_queues:
+            self._joined_queues[queue_key] = self._resources.join_queue(queue_key)
+        is_first = self._joined_queues[queue_key]
+        if deadline_s is not None:
             try:
-                async with timeout_at(until_s):
+                async with timeout_at(deadline_s):
                     await is_first.wait()
             except TimeoutError:
                 raise BusyError(None) from None
         return is_first.is_set()
 
-    async def take(self, call_id: str, until_s: float | None) -> list[Free] | None:
+    async def wait_for_all(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
         """Wait until all the resources are free, and return them. Raise BusyError at the deadline.
 
         Without a deadline, return None instead of waiting.
         """
         for name in self._names:
-            if not await self.join((name, self._group), until_s):
+            if not await self.join((name, self._queue_group), deadline_s):
                 return None
-        free = []
+        free_resources = []
         for name in self._names:
-            resource = await self._free(name, call_id, until_s)
+            resource = await self._wait_for_resource(name, call_id, deadline_s)
             if resource is None:
                 return None
-            free.append(resource)
-        return free
+            free_resources.append(resource)
+        return free_resources
 
-    async def _free(self, name: str, call_id: str, until_s: float | None) -> Free | None:
+    async def _wait_for_resource(self, name: str, call_id: str, deadline_s: float | None) -> FreeResource | None:
         """Wait for one resource, joining the cross-process queue only if it is held or was recently contended."""
-        until_free = partial(self._resources.free, name, self._own, until_s)
-        if self._group or name in self._tickets:
-            return await until_free()
-        free = None
+        wait_until_free = partial(self._resources.wait_until_free, name, self._ancestor_ids, deadline_s)
+        if self._queue_group or name in self._tickets:
+            return await wait_until_free()
+        resource = None
         if not self._resources.update_contention(name):
-            free = await self._resources.free(name, self._own, None)
-        if free is not None or until_s is None:
-            return free
-        ticket = self._tickets[name] = self._resources.ticket(name, self._is_running)
-        await ticket.wait(call_id, until_free, until_s)
+            resource = await self._resources.wait_until_free(name, self._ancestor_ids, None)
+        if resource is not None or deadline_s is None:
+            return resource
+        ticket = self._tickets[name] = self._resources.create_ticket(name, self._is_running)
+        await ticket.wait(call_id, wait_until_free, deadline_s)
         if ticket.has_waited:
-            self._resources.note_contention(name)
-        return await until_free()
+            self._resources.record_contention(name)
+        return await wait_until_free()
 
-    def leave(self) -> None:
+    def leave_queues(self) -> None:
         while self._tickets:
             _, ticket = self._tickets.popitem()
             self._spawn(ticket.leave())
-        while self._joined:
-            self._resources.leave_queue(*self._joined.popitem())
+        while self._joined_queues:
+            self._resources.leave_queue(*self._joined_queues.popitem())

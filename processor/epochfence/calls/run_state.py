@@ -18,41 +18,41 @@ from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import ToolRun
 from epochfence.system.bulkhead import Slot
 
-HEARTBEATS_APART_MS = 2_000
+HEARTBEAT_INTERVAL_MS = 2_000
 """The minimum interval between a tool's heartbeats in the log."""
 
 
-class Phase(Enum):
-    ENTERING = "the call is open, and its entries and claims are being made"
+class RunPhase(Enum):
+    PREPARING = "the call is open, and its entries and claims are being made"
     RUNNING = "the tool runs"
-    LOOKING = "the tool has raised, and its lookup is asked for the answer"
+    LOOKING_UP = "the tool has raised, and its lookup is asked for the answer"
     NOT_STARTED = "the tool has not started, and never will"
-    ANSWERED = "the tool or its lookup has answered"
+    SUCCEEDED = "the tool or its lookup has answered"
     NO_EFFECT = "the tool has said that it did nothing"
     IN_DOUBT = "the tool has ended without an answer"
 
 
 class RunEvent(Enum):
-    ENTERED = "the entries and claims are in the log"
-    GIVEN_UP = "the deadline has passed, the caller has cancelled, or the log has fenced the call"
+    PREPARED = "the entries and claims are in the log"
+    ABORTED = "the deadline has passed, the caller has cancelled, or the log has fenced the call"
     REFUSED = "an entry or a claim was refused, or the tool has raised NoEffect"
     RETURNED = "the tool has returned, or its lookup has found the answer"
     RAISED = "the tool has raised another error, or its lookup has found nothing"
-    LOST = "the tool has raised another error, and has a lookup"
+    RESULT_LOST = "the tool has raised another error, and has a lookup"
 
 
 TRANSITIONS = {
-    (Phase.ENTERING, RunEvent.ENTERED): Phase.RUNNING,
-    (Phase.ENTERING, RunEvent.GIVEN_UP): Phase.NOT_STARTED,
-    (Phase.ENTERING, RunEvent.REFUSED): Phase.NOT_STARTED,
-    (Phase.RUNNING, RunEvent.RETURNED): Phase.ANSWERED,
-    (Phase.RUNNING, RunEvent.REFUSED): Phase.NO_EFFECT,
-    (Phase.RUNNING, RunEvent.RAISED): Phase.IN_DOUBT,
-    (Phase.RUNNING, RunEvent.LOST): Phase.LOOKING,
-    (Phase.LOOKING, RunEvent.RETURNED): Phase.ANSWERED,
-    (Phase.LOOKING, RunEvent.REFUSED): Phase.NO_EFFECT,
-    (Phase.LOOKING, RunEvent.RAISED): Phase.IN_DOUBT,
-    (Phase.LOOKING, RunEvent.GIVEN_UP): Phase.IN_DOUBT,
+    (RunPhase.PREPARING, RunEvent.PREPARED): RunPhase.RUNNING,
+    (RunPhase.PREPARING, RunEvent.ABORTED): RunPhase.NOT_STARTED,
+    (RunPhase.PREPARING, RunEvent.REFUSED): RunPhase.NOT_STARTED,
+    (RunPhase.RUNNING, RunEvent.RETURNED): RunPhase.SUCCEEDED,
+    (RunPhase.RUNNING, RunEvent.REFUSED): RunPhase.NO_EFFECT,
+    (RunPhase.RUNNING, RunEvent.RAISED): RunPhase.IN_DOUBT,
+    (RunPhase.RUNNING, RunEvent.RESULT_LOST): RunPhase.LOOKING_UP,
+    (RunPhase.LOOKING_UP, RunEvent.RETURNED): RunPhase.SUCCEEDED,
+    (RunPhase.LOOKING_UP, RunEvent.REFUSED): RunPhase.NO_EFFECT,
+    (RunPhase.LOOKING_UP, RunEvent.RAISED): RunPhase.IN_DOUBT,
+    (RunPhase.LOOKING_UP, RunEvent.ABORTED): RunPhase.IN_DOUBT,
 }
 """Other events leave the phase unchanged. An abort does not stop a running tool: the undo needs its result."""
 
@@ -74,13 +74,13 @@ class Run:
     """
 
     def __init__(
-        self, tool: Tool, call_id: str, outer: "Run | None", record_heartbeat: Callable[["Run"], None]
+        self, tool: Tool, call_id: str, parent: "Run | None", record_heartbeat: Callable[["Run"], None]
     ) -> None:
         self.tool = tool
         self.call_id = call_id
-        self.outer = outer
-        self.phase = Phase.ENTERING
-        self.is_given_up = False
+        self.parent = parent
+        self.phase = RunPhase.PREPARING
+        self.is_aborted = False
         self.has_ended = False
         """Set when a transaction's block has exited."""
         self.has_lost_caller = False
@@ -89,15 +89,15 @@ class Run:
         """Whether this run starts afresh after an earlier run, whose nested calls were undone."""
         self.shares_uuid: bool | None = None
         """For a keyed call: whether an expired call with the same UUID may have an effect. None until checked."""
-        self.unlogged: dict[int, object] = {}
+        self.unlogged_arguments: dict[int, object] = {}
         """Argument values of this call and its nested calls that must stay out of the log, keyed by `id()`."""
         self.incarnation = -1
         self.lineage = Lineage(call_id, -1)
         self.resources: frozenset[str] = frozenset()
-        self.inner: list[str] = []
-        self.has_inner_requests = False
+        self.nested_call_ids: list[str] = []
+        self.has_nested_requests = False
         """Set before a nested call opens, so it also covers a ToolCall that is still in transit."""
-        self.dead_inner: set[str] = set()
+        self.failed_nested_ids: set[str] = set()
         """Nested calls that failed permanently: retrying this tool would get the same failure."""
         self.task: asyncio.Task[Any] | None = None
         """Runs the tool, and completes once the result is in the log."""
@@ -105,90 +105,90 @@ class Run:
         """The latest attempt's thread slot, if the tool needs one."""
         self.is_closed = False
         """Set once the caller of a finishing call has seen its final outcome."""
-        self.cancelling: asyncio.Task[Any] | None = None
+        self.cancel_task: asyncio.Task[Any] | None = None
         """Writes the caller's cancellation. The result is sent after it, because the first event in the log wins."""
-        self.deadline_s = self._latest_s = self._recorded_s = 0.0
+        self.deadline_s = self._max_deadline_s = self._last_heartbeat_s = 0.0
         self.paused_s = 0.0
         """The time by which `pause` has moved the deadline."""
         self._paused_until_s = 0.0
         self._loop = asyncio.get_running_loop()
         self._record_heartbeat = record_heartbeat
 
-    def apply(self, event: RunEvent) -> Phase:
+    def apply(self, event: RunEvent) -> RunPhase:
         """Apply the event and return the new phase."""
-        self.is_given_up |= event is RunEvent.GIVEN_UP
+        self.is_aborted |= event is RunEvent.ABORTED
         self.phase = TRANSITIONS.get((self.phase, event), self.phase)
         return self.phase
 
     @property
-    def is_at_work(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the tool's result is still pending."""
         return self.task is None or not self.task.done()
 
     @property
     def is_late(self) -> bool:
-        return self.is_given_up or self._loop.time() >= self.deadline_s
+        return self.is_aborted or self._loop.time() >= self.deadline_s
 
     @property
-    def is_unwanted(self) -> bool:
+    def is_obsolete(self) -> bool:
         """Whether it is too late to start the tool or its lookup. A finishing call continues past its deadline."""
-        return self.is_closed or (self.is_given_up if self.tool.finishes else self.is_late)
+        return self.is_closed or (self.is_aborted if self.tool.finishes else self.is_late)
 
-    async def require_wanted(self) -> None:
+    async def raise_if_obsolete(self) -> None:
         """Raise NoAnswer to stop a lookup that is no longer needed, just before it starts."""
-        if self.is_unwanted:
+        if self.is_obsolete:
             raise NoAnswer
 
-    def occupy(self, slot: Slot | None) -> None:
+    def assign_slot(self, slot: Slot | None) -> None:
         self.slot = slot
         if slot is not None:
             slot.is_overdue = lambda: self.is_late
 
-    def free_slot(self) -> None:
+    def release_slot(self) -> None:
         if self.slot is not None:
             self.slot.release()
 
     @property
-    def is_over(self) -> bool:
-        return any(run.is_given_up or run.has_ended for run in self.chain)
+    def rejects_nested_calls(self) -> bool:
+        return any(run.is_aborted or run.has_ended for run in self.chain)
 
     @property
     def chain(self) -> "list[Run]":
         """This run and its ancestors, innermost first."""
-        return [self] if self.outer is None else [self, *self.outer.chain]
+        return [self] if self.parent is None else [self, *self.parent.chain]
 
-    def opened(self, incarnation: int, lineage: Lineage | None) -> None:
+    def mark_opened(self, incarnation: int, lineage: Lineage | None) -> None:
         """Record that the call has opened, and start its timeout. `lineage` is set if it inherits nested calls."""
         self.incarnation = incarnation
         self.lineage = lineage or Lineage(self.call_id, incarnation)
-        self._recorded_s = self._loop.time()
-        self.restart(self.tool.longest_ms / 1000)
+        self._last_heartbeat_s = self._loop.time()
+        self.restart_timeout(self.tool.longest_ms / 1000)
 
-    def restart(self, longest_s: float) -> None:
+    def restart_timeout(self, max_timeout_s: float) -> None:
         """Restart the timeout. Heartbeats can extend the deadline to `max_timeout_s` from now."""
         now_s = self._loop.time()
         self.deadline_s = now_s + self.tool.timeout_ms / 1000
-        self._latest_s = now_s + longest_s
+        self._max_deadline_s = now_s + max_timeout_s
 
     def latest_deadline_s(self, within_s: float) -> float:
         """Return the latest deadline that heartbeats in the next `within_s` seconds could set."""
-        return min(self._loop.time() + within_s + self.tool.timeout_ms / 1000, self._latest_s)
+        return min(self._loop.time() + within_s + self.tool.timeout_ms / 1000, self._max_deadline_s)
 
-    def postpone(self, seconds: float) -> None:
+    def extend_deadline(self, seconds: float) -> None:
         """Shift both the deadline and its upper limit. The tool's `max_timeout_ms` must allow for the extension."""
         self.deadline_s += seconds
-        self._latest_s += seconds
+        self._max_deadline_s += seconds
 
     def pause(self) -> None:
         """Suspend the timeout for the next heartbeat interval, and notify the other replicas."""
-        if self.is_given_up or (self.is_late and not self.tool.finishes):
+        if self.is_aborted or (self.is_late and not self.tool.finishes):
             return
         now_s = self._loop.time()
-        until_s = now_s + HEARTBEATS_APART_MS / 1000
+        until_s = now_s + HEARTBEAT_INTERVAL_MS / 1000
         added_s = until_s - max(now_s, self._paused_until_s)
         self._paused_until_s = until_s
         self.paused_s += added_s
-        self.postpone(added_s)
+        self.extend_deadline(added_s)
         self._record_heartbeat(self)
 
     def heartbeat(self) -> None:
@@ -196,9 +196,9 @@ class Run:
         if self.tool.longest_ms == self.tool.timeout_ms or self.is_late:
             return
         now_s = self._loop.time()
-        self.deadline_s = min(max(now_s, self._paused_until_s) + self.tool.timeout_ms / 1000, self._latest_s)
-        if now_s - self._recorded_s >= HEARTBEATS_APART_MS / 1000 and not self._loop.is_closed():
-            self._recorded_s = now_s
+        self.deadline_s = min(max(now_s, self._paused_until_s) + self.tool.timeout_ms / 1000, self._max_deadline_s)
+        if now_s - self._last_heartbeat_s >= HEARTBEAT_INTERVAL_MS / 1000 and not self._loop.is_closed():
+            self._last_heartbeat_s = now_s
             self._loop.call_soon_threadsafe(self._record_heartbeat, self)
 
 
@@ -211,18 +211,20 @@ class RunningCall(ToolRun):
     @classmethod
     def of(cls, given: ToolRun, run: Run) -> "RunningCall":
         """Combine the planner's `ToolRun` with the local run and its deadline."""
-        named = given.call_id, given.tool, given.arguments
-        return cls(*named, given.token, given.idempotency_key, given.execution_id, run.deadline_s, given.attempt, run)
+        call_fields = given.call_id, given.tool, given.arguments
+        return cls(
+            *call_fields, given.token, given.idempotency_key, given.execution_id, run.deadline_s, given.attempt, run
+        )
 
     def heartbeat(self) -> None:
         """Signal that the tool is still working. This restarts its timeout, up to `max_timeout`."""
         self.run.heartbeat()
 
 
-def effect_of(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
+def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
     """Build the `Effect` to pass to `lookup` for a call that is not being undone."""
     key = call.idempotency_key
     arguments = call.arguments or b""
     run = CompensationRun(call.call_id, call.tool, arguments, None, call.token, key, key, "", call.deadline_s, 1)
     effect = Effect(call.call_id, arguments, key, None, before, labels, False, run)
-    return replace(effect, check_last=call.run.require_wanted) if isinstance(call, RunningCall) else effect
+    return replace(effect, check_last=call.run.raise_if_obsolete) if isinstance(call, RunningCall) else effect

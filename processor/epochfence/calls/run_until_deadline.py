@@ -13,18 +13,18 @@ import asyncio
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from epochfence.calls.call_log import Standing, known, ref_of
+from epochfence.calls.call_log import CallState, require_known, to_call_ref
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.lease import Lease, lease_ms
-from epochfence.calls.finishing.tries_ledger import TriesLedger
-from epochfence.calls.inner_calls import take_back_inner_calls
-from epochfence.calls.large_answers import fitted_answer
+from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
+from epochfence.calls.finishing.tries_ledger import AttemptLedger
+from epochfence.calls.inner_calls import roll_back_nested_calls
+from epochfence.calls.large_answers import replace_if_oversized
 from epochfence.calls.lookup_polling import poll_lookup
-from epochfence.calls.open_calls import target_of
+from epochfence.calls.open_calls import compute_target
 from epochfence.calls.prerequisites import Prerequisites
-from epochfence.calls.request import Outcome, Request, Services
-from epochfence.calls.resources import Free
-from epochfence.calls.run_state import Phase, Run, RunEvent, RunningCall, effect_of
+from epochfence.calls.request import Request, RunOutcome, Services
+from epochfence.calls.resources import FreeResource
+from epochfence.calls.run_state import Run, RunEvent, RunningCall, RunPhase, build_lookup_effect
 from epochfence.clients import tracing
 from epochfence.clients.attempt_verdict import may_show_later, verdict_of
 from epochfence.clients.call_state import CallHistory
@@ -54,226 +54,232 @@ class SingleAttempt:
         services: Services,
         request: Request,
         prerequisites: Prerequisites,
-        opening: ToolCall,
+        tool_call: ToolCall,
         run: Run,
         history: CallHistory,
         permit: Permit,
     ) -> None:
         self._services = services
-        self._calls = services.calls
+        self._call_log = services.call_log
         self._request = request
         self._prerequisites = prerequisites
-        self._opening = opening
+        self._tool_call = tool_call
         self.run = run
         self._history = history
         self._permit = permit
-        self._has_try = False
-        self._other_deadline_s = 0.0
+        self._has_attempt = False
+        self._remote_deadline_s = 0.0
         """The deadline of a takeover attempt in another process."""
-        self._ledger: TriesLedger | None = None
+        self._ledger: AttemptLedger | None = None
         """The shared record of attempts. Set only if a takeover is possible."""
-        if run.tool.idempotent and CLAIMS not in opening.labels:
-            length_ms = lease_ms(run.tool.timeout_ms, finishes=False)
-            first = Tries(runs_until_ms=services.opened_ms(run.call_id) + length_ms)
-            self._ledger = TriesLedger(self._calls, ref_of(permit), first, finishes=False)
-        self._call_run = services.call_run(history)
+        if run.tool.idempotent and CLAIMS not in tool_call.labels:
+            duration_ms = lease_duration_ms(run.tool.timeout_ms, finishes=False)
+            first_attempt = Tries(runs_until_ms=services.get_opened_ms(run.call_id) + duration_ms)
+            self._ledger = AttemptLedger(self._call_log, to_call_ref(permit), first_attempt, finishes=False)
+        self._call_run = services.create_call_run(history)
 
-    def begin_first_try(self, free: list[Free], *, is_delayed: bool) -> None:
+    def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool. With `is_delayed`, record the lease, since replicas cannot infer it from the open time."""
-        self.run.occupy(self._prerequisites.waiting.hand_over_slot())
-        self._begin_try(1, free, is_delayed=is_delayed)
+        self.run.assign_slot(self._prerequisites.admission.hand_over_slot())
+        self._start_attempt(1, free_resources, is_delayed=is_delayed)
 
-    async def wait(self, state: Standing) -> Outcome:
+    async def wait(self, state: CallState) -> RunOutcome:
         """Wait until the call commits or is aborted. After an abort, make duplicate calls wait for its undo."""
-        unfinished = self._services.unfinished
+        open_calls = self._services.open_calls
         try:
             if isinstance(state, Permit):
-                state = known(await self._call_run.to_the_end(self._permit, self._deadline_s))
+                state = require_known(await self._call_run.to_the_end(self._permit, self._get_deadline_s))
         finally:
             # Break the reference cycle, which is costly to garbage-collect.
             del self._call_run
-            if self._has_try and isinstance(state, Committed | Failed):
-                unfinished.runs.pop(self.run.call_id, None)
-            elif self._has_try:
-                self.run.apply(RunEvent.GIVEN_UP)
-                unfinished.note_target(self.run.call_id, target_of(self.run.tool, self._opening.arguments))
+            if self._has_attempt and isinstance(state, Committed | Failed):
+                open_calls.runs.pop(self.run.call_id, None)
+            elif self._has_attempt:
+                self.run.apply(RunEvent.ABORTED)
+                open_calls.add_target(self.run.call_id, compute_target(self.run.tool, self._tool_call.arguments))
         assert not isinstance(state, Permit), "the run has ended"
         return state
 
-    async def join(self) -> Outcome:
+    async def join(self) -> RunOutcome:
         """Wait for a call started by another request, and try to complete it in case that process has died."""
-        self._prerequisites.waiting.free_slot()
+        self._prerequisites.admission.release_slot()
         call_id = self.run.call_id
-        asked = question(call_id, self._calls.source, self._calls.connection.now_ms())
-        state = known(await self._history.ask(asked, self._calls.answer_timeout_ms))
+        query = question(call_id, self._call_log.source, self._call_log.connection.now_ms())
+        state = require_known(await self._history.ask(query, self._call_log.answer_timeout_ms))
         if isinstance(state, Permit) and state.token != self._permit.token:
             self._permit = state
             self._ledger = None
-        standing_in = []
-        if isinstance(state, Permit) and call_id not in self._services.unfinished.runs:
+        recovery_tasks = []
+        if isinstance(state, Permit) and call_id not in self._services.open_calls.runs:
             if self.run.tool.lookup is not None:
-                standing_in.append(
-                    asyncio.create_task(_answer_by_lookup(self._services, self._request, state, self._ledger))
+                recovery_tasks.append(
+                    asyncio.create_task(_complete_by_lookup(self._services, self._request, state, self._ledger))
                 )
-            if self._ledger is not None and self._opening.arguments == self._request.arguments:
-                standing_in.append(asyncio.create_task(self._take_over(self._ledger)))
+            if self._ledger is not None and self._tool_call.arguments == self._request.arguments:
+                recovery_tasks.append(asyncio.create_task(self._take_over(self._ledger)))
         try:
             return await self.wait(state)
         finally:
-            await end_tasks(standing_in)
+            await end_tasks(recovery_tasks)
 
     @property
     def has_run_tool(self) -> bool:
-        return self.run.phase not in (Phase.ENTERING, Phase.NOT_STARTED)
+        return self.run.phase not in (RunPhase.PREPARING, RunPhase.NOT_STARTED)
 
-    def _deadline_s(self) -> float:
-        if self._has_try:
+    def _get_deadline_s(self) -> float:
+        if self._has_attempt:
             return self.run.deadline_s
-        running = self._services.unfinished.runs.get(self.run.call_id, self.run)
-        return max(self._permit.deadline_s + running.paused_s, self._other_deadline_s)
+        active_run = self._services.open_calls.runs.get(self.run.call_id, self.run)
+        return max(self._permit.deadline_s + active_run.paused_s, self._remote_deadline_s)
 
-    async def _take_over(self, ledger: TriesLedger) -> None:
+    async def _take_over(self, ledger: AttemptLedger) -> None:
         """Start another attempt once the current attempt's lease expires, if the call allows one."""
-        unfinished = self._services.unfinished
+        open_calls = self._services.open_calls
         while True:
-            reading = await retry(ledger.read)
-            due_ms = rules.takeover_ms(reading.tries, age_ms=self._calls.now_ms() - self._opening.occurred_at_ms)
-            if due_ms is None or self.run.call_id in unfinished.runs or not self._calls.has_ledgers:
+            snapshot = await retry(ledger.read)
+            due_ms = rules.takeover_ms(
+                snapshot.attempts, age_ms=self._call_log.now_ms() - self._tool_call.occurred_at_ms
+            )
+            if due_ms is None or self.run.call_id in open_calls.runs or not self._call_log.has_ledgers:
                 return
-            left_ms = rules.deadline_ms(reading.tries, self.run.tool.settle_ms) - self._calls.now_ms()
-            self._other_deadline_s = asyncio.get_running_loop().time() + left_ms / 1000
-            if not self.run.tool.has_attempt_after(reading.tries.begun):
+            remaining_ms = rules.deadline_ms(snapshot.attempts, self.run.tool.settle_ms) - self._call_log.now_ms()
+            self._remote_deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
+            if not self.run.tool.has_attempt_after(snapshot.attempts.begun):
                 return
-            if self._calls.now_ms() < due_ms:
-                await asyncio.sleep((due_ms - self._calls.now_ms() + 1) / 1000)
+            if self._call_log.now_ms() < due_ms:
+                await asyncio.sleep((due_ms - self._call_log.now_ms() + 1) / 1000)
                 continue
-            taken = None
+            acquired = None
             slot = self._services.request_slot(self._request, is_retry=True)
-            self.run.occupy(slot)
+            self.run.assign_slot(slot)
             try:
                 if slot is not None:
                     await slot.wait()
-                if self.run.is_over or not await self._prerequisites.may_try_again(self.run):
+                if self.run.rejects_nested_calls or not await self._prerequisites.prepare_retry(self.run):
                     return
-                taken = await Lease(self._calls, ledger, self.run).take_next(reading)
+                acquired = await AttemptLease(self._call_log, ledger, self.run).acquire_next(snapshot)
             except ClusterError:
                 return  # the call ends at its deadline
             finally:
-                if taken is None:
-                    self.run.free_slot()
-            if taken is not None:
+                if acquired is None:
+                    self.run.release_slot()
+            if acquired is not None:
                 break
-        self._begin_try(taken.tries.begun, [], is_delayed=False)
-        unfinished.follow(self.run.call_id)
+        self._start_attempt(acquired.attempts.begun, [], is_delayed=False)
+        open_calls.follow(self.run.call_id)
         try:
             # Keep the call marked as locally handled until `join` cancels this task.
             await asyncio.Future()
         finally:
-            unfinished.leave(self.run.call_id)
+            open_calls.unfollow(self.run.call_id)
 
     # ---- running an attempt ------------------------------------------------------------------------------------------
 
-    def _begin_try(self, number: int, free: list[Free], *, is_delayed: bool) -> None:
-        self._has_try = True
-        self._services.unfinished.runs[self.run.call_id] = self.run
-        self._call_run.start(self._opening, partial(self._run_try, free, is_delayed), self._permit, number)
+    def _start_attempt(self, attempt_number: int, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
+        self._has_attempt = True
+        self._services.open_calls.runs[self.run.call_id] = self.run
+        self._call_run.start(
+            self._tool_call, partial(self._run_attempt, free_resources, is_delayed), self._permit, attempt_number
+        )
 
-    async def _run_try(self, free: list[Free], is_delayed: bool, given: ToolRun) -> bytes:
+    async def _run_attempt(self, free_resources: list[FreeResource], is_delayed: bool, tool_run: ToolRun) -> bytes:
         """Run one attempt for the planner. Return the result to log, or raise NoEffect if no attempt had an effect.
 
         If the caller has cancelled, wait for the cancellation to be logged first, so that the result is rejected as
         late.
         """
         run = self.run
-        unfinished = self._services.unfinished
+        open_calls = self._services.open_calls
         run.task = asyncio.current_task()
         assert run.task is not None
-        run.task.add_done_callback(lambda _: unfinished.forget_if_over(run.call_id) if run.is_given_up else None)
-        lease = None if self._ledger is None else Lease(self._calls, self._ledger, run)
+        run.task.add_done_callback(lambda _: open_calls.evict_if_finished(run.call_id) if run.is_aborted else None)
+        lease = None if self._ledger is None else AttemptLease(self._call_log, self._ledger, run)
         try:
-            if lease is not None and is_delayed and not await lease.take_first():
+            if lease is not None and is_delayed and not await lease.acquire_first():
                 run.apply(RunEvent.REFUSED)
             async with lease or nullcontext():
-                answer = await self._execute(RunningCall.of(given, run), free)
+                result = await self._execute(RunningCall.of(tool_run, run), free_resources)
             if run.is_late:
                 with tracing.span("late answer", run.tool.name, call_id=run.call_id):
-                    return answer
-            return answer
+                    return result
+            return result
         finally:
-            run.free_slot()
-            if run.cancelling is not None:
-                await asyncio.shield(run.cancelling)
+            run.release_slot()
+            if run.cancel_task is not None:
+                await asyncio.shield(run.cancel_task)
 
-    async def _execute(self, call: RunningCall, free: list[Free]) -> bytes:
+    async def _execute(self, call: RunningCall, free_resources: list[FreeResource]) -> bytes:
         """Write the prerequisites, run the tool and update the run's phase. A refusal rolls back nested calls."""
         try:
-            before = await self._prerequisites.enter(self.run, free)
-            answer = await _answer_of_tool_or_lookup(self._request, call, before)
+            before = await self._prerequisites.complete(self.run, free_resources)
+            result = await _execute_with_lookup(self._request, call, before)
         except NoEffect as refusal:
-            if call.attempt > 1 or not await _end_after_first_try(self._ledger):
+            if call.attempt > 1 or not await _block_further_attempts(self._ledger):
                 self.run.apply(RunEvent.RAISED)
                 raise OtherTryInDoubtError from refusal
-            await take_back_inner_calls(self._services, self.run, refusal)
+            await roll_back_nested_calls(self._services, self.run, refusal)
             self.run.apply(RunEvent.REFUSED)
             raise
         except BaseException:
             self.run.apply(RunEvent.RAISED)
             raise
         self.run.apply(RunEvent.RETURNED)
-        return await fitted_answer(self._calls, self.run.tool, answer)
+        return await replace_if_oversized(self._call_log, self.run.tool, result)
 
 
-async def _end_after_first_try(ledger: TriesLedger | None) -> bool:
+async def _block_further_attempts(ledger: AttemptLedger | None) -> bool:
     """Record that the first attempt was refused. Return False if another attempt has already started."""
     if ledger is None:
         return True
-    tries = await retry(partial(ledger.change, partial(rules.refuse, number=1)))
-    return tries.begun == 1
+    attempts = await retry(partial(ledger.update, partial(rules.mark_refused, attempt_number=1)))
+    return attempts.begun == 1
 
 
-async def _answer_of_tool_or_lookup(request: Request, call: RunningCall, before: bytes | None) -> bytes:
+async def _execute_with_lookup(request: Request, call: RunningCall, before: bytes | None) -> bytes:
     """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
     run = call.run
-    follows_doubt = call.attempt > 1
+    is_retry = call.attempt > 1
     try:
         return await request.execute(call)
     except Exception as error:
-        verdict = verdict_of(error, is_declared=isinstance(error, NoEffect), follows_doubt=follows_doubt)
+        verdict = verdict_of(error, is_declared=isinstance(error, NoEffect), follows_doubt=is_retry)
         if not verdict.needs_lookup or request.tool.lookup is None or run.is_late:
             raise
-        run.apply(RunEvent.LOST)
-        answer = await poll_lookup(
+        run.apply(RunEvent.RESULT_LOST)
+        result = await poll_lookup(
             request.tool,
-            effect_of(call, before, request.labels),
+            build_lookup_effect(call, before, request.labels),
             deadline_s=run.deadline_s,
-            may_show_later=may_show_later(error, follows_doubt=follows_doubt),
-            goes_on=lambda: not run.is_late,
+            may_appear_later=may_show_later(error, follows_doubt=is_retry),
+            should_continue=lambda: not run.is_late,
         )
-        if answer is None:
+        if result is None:
             raise
-        return answer
+        return result
 
 
-async def _answer_by_lookup(services: Services, request: Request, permit: Permit, ledger: TriesLedger | None) -> None:
+async def _complete_by_lookup(
+    services: Services, request: Request, permit: Permit, ledger: AttemptLedger | None
+) -> None:
     """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors."""
-    calls = services.calls
+    call_log = services.call_log
     with suppress(EpochfenceError):
-        opening = await calls.tool_call(permit.call_id, permit.incarnation)
-        start = await calls.ledger(ledgers.start(ref_of(permit))).read_newest()
-        left_ms = opening.occurred_at_ms + request.tool.timeout_ms - calls.now_ms()
-        if left_ms <= 0:
+        tool_call = await call_log.fetch_tool_call(permit.call_id, permit.incarnation)
+        start = await call_log.ledger(ledgers.start(to_call_ref(permit))).fetch_newest_entry()
+        remaining_ms = tool_call.occurred_at_ms + request.tool.timeout_ms - call_log.now_ms()
+        if remaining_ms <= 0:
             return
-        deadline_s = asyncio.get_running_loop().time() + left_ms / 1000
+        deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
         key = permit.idempotency_key
-        given = ToolRun(opening.call_id, opening.tool, opening.arguments, permit.token, key, "", deadline_s, 1)
-        effect = effect_of(given, None if start is None else start.before, request.labels)
+        tool_run = ToolRun(tool_call.call_id, tool_call.tool, tool_call.arguments, permit.token, key, "", deadline_s, 1)
+        effect = build_lookup_effect(tool_run, None if start is None else start.before, request.labels)
         try:
-            answer = await poll_lookup(
-                request.tool, effect, deadline_s=deadline_s, may_show_later=True, goes_on=lambda: True
+            result = await poll_lookup(
+                request.tool, effect, deadline_s=deadline_s, may_appear_later=True, should_continue=lambda: True
             )
         except NoEffect as refusal:
-            if await _end_after_first_try(ledger):
-                await calls.planner.fail(permit, refusal.payload)
+            if await _block_further_attempts(ledger):
+                await call_log.planner.fail(permit, refusal.payload)
             return
-        if answer is not None:
-            await calls.planner.complete(permit, await fitted_answer(calls, request.tool, answer))
+        if result is not None:
+            await call_log.planner.complete(permit, await replace_if_oversized(call_log, request.tool, result))

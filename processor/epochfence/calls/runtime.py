@@ -12,13 +12,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from epochfence.calls import conversations
-from epochfence.calls.advice.facts import read_for_call
-from epochfence.calls.advice.rules import GivenUp
-from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, known
-from epochfence.calls.cancellation import give_up
+from epochfence.calls.advice.facts import load_call_inputs
+from epochfence.calls.advice.rules import AbortedState
+from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, require_known
+from epochfence.calls.cancellation import abort_call
 from epochfence.calls.exclusive_runs import ExclusiveRun
-from epochfence.calls.finishing.duplicate_calls import DuplicateCalls
-from epochfence.calls.labels import MOST_OF_A_USER, require_fit
+from epochfence.calls.finishing.duplicate_calls import DuplicateDetector
+from epochfence.calls.labels import MAX_USER_LABELS, validate_labels
 from epochfence.calls.lifecycle import Call
 from epochfence.calls.monitoring.measurement import RECORDERS, Stopwatch
 from epochfence.calls.open_calls import OpenCalls
@@ -60,32 +60,32 @@ from epochfence.system.asyncio_compat import timeout
 log = Log()
 
 WAIT_TIMEOUT_MS = 120_000
-_CANCEL_AGAIN_S = 1.0
-_RETENTION_S = 3.0
-_TOOLS_SHARE = 0.8
+_CANCEL_RETRY_DELAY_S = 1.0
+_RETENTION_QUERY_TIMEOUT_S = 3.0
+_TOOL_GRACE_FRACTION = 0.8
 """The share of the close timeout given to running tools. The rest is for undoing the cancelled ones."""
 _WEEK_MS = 7 * 24 * 3600 * 1000
 
 
-async def _nothing_of_its_own(effect: Effect) -> None:
+async def _noop_undo(effect: Effect) -> None:
     """Do nothing: a transaction or rollback has effects only through other calls."""
 
 
 async def _run_in_span(call: Call) -> Ended:
     """Run the call in an OpenTelemetry span tagged with its call_id and outcome."""
     with tracing.span("call", call.request.tool.name):
-        ended = await call.run()
-        state = state_of(ended.outcome)
-        tracing.note(call_id=ended.outcome.call_id, outcome=state.value, is_error=state is not State.DONE)
-    return ended
+        call_result = await call.run()
+        state = state_of(call_result.outcome)
+        tracing.note(call_id=call_result.outcome.call_id, outcome=state.value, is_error=state is not State.DONE)
+    return call_result
 
 
-async def _result_of(task: "asyncio.Task[Ended]") -> Ended:
+async def _await_shielded(task: "asyncio.Task[Ended]") -> Ended:
     """Await a task without propagating cancellation to it. Like `asyncio.shield`, at half the cost."""
     if not task.done():
-        ended = task.get_loop().create_future()
-        task.add_done_callback(partial(_wake, ended))
-        await ended
+        waiter = task.get_loop().create_future()
+        task.add_done_callback(partial(_wake, waiter))
+        await waiter
     return task.result()
 
 
@@ -132,20 +132,20 @@ class Calls:
     """
 
     def __init__(self, shared: Services, tools: dict[str, Tool], caretaker: CallRecovery) -> None:
-        self.log = shared.calls
-        self.unfinished = shared.unfinished
+        self.log = shared.call_log
+        self.unfinished = shared.open_calls
         self._services = shared
         self._tools = tools
         self.recovery = caretaker
         self._rollbacks = Rollbacks(self.log, shared.agent, self.unfinished, shared.rollback)
         self._compensations = CompensationRunner(shared, tools, caretaker, self._rollbacks)
-        self._requests: dict[Call, asyncio.Task[Ended]] = {}
-        self._is_ending = False
+        self._task_by_call: dict[Call, asyncio.Task[Ended]] = {}
+        self._is_closing = False
         self._tools_grace_ms = DEFAULT_TIMEOUT_MS
-        self._has_warned_of_keys = False
-        self._has_seen_ledgers = False
-        self._own_tools = {
-            kind: Tool(shared.agent + kind, _nothing_of_its_own, settle_ms=0, target=lambda _: None)
+        self._has_warned_of_key_expiry = False
+        self._has_checked_ledgers = False
+        self._builtin_tools = {
+            kind: Tool(shared.agent + kind, _noop_undo, settle_ms=0, target=lambda _: None)
             for kind in (TRANSACTION, ROLLBACK)
         }
 
@@ -170,59 +170,69 @@ class Calls:
         - `wait_timeout_ms`: the maximum time that a call waits for earlier calls.
         """
         await check_rights(connection, "agent")
-        calls = CallLog(connection, name, answer_timeout_ms)
-        known_tools: dict[str, Tool] = {}
-        unfinished = OpenCalls(known_tools)
-        running = RunningTools(connection, name, compensated_elsewhere=True)
-        rollback = RollbackExecutor(calls, agent, unfinished, known_tools.__contains__)
-        resources = Resources(calls)
-        equal_calls = DuplicateCalls(calls, unfinished)
-        recovery = CallRecovery(calls, unfinished, journal or RecentDoneKeys(), on_attention, agent)
+        call_log = CallLog(connection, name, answer_timeout_ms)
+        tools_by_name: dict[str, Tool] = {}
+        open_calls = OpenCalls(tools_by_name)
+        running_tools = RunningTools(connection, name, compensated_elsewhere=True)
+        rollback = RollbackExecutor(call_log, agent, open_calls, tools_by_name.__contains__)
+        resources = Resources(call_log)
+        duplicate_calls = DuplicateDetector(call_log, open_calls)
+        recovery = CallRecovery(call_log, open_calls, journal or RecentDoneKeys(), on_attention, agent)
         services = Services(
-            calls, agent, unfinished, resources, rollback, running, wait_timeout_ms, equal_calls, recovery.until_current
+            call_log,
+            agent,
+            open_calls,
+            resources,
+            rollback,
+            running_tools,
+            wait_timeout_ms,
+            duplicate_calls,
+            recovery.wait_until_current,
         )
-        opened = cls(services, known_tools, recovery)
-        for tool in (*opened._own_tools.values(), *tools):
-            opened.register(tool)
+        runtime = cls(services, tools_by_name, recovery)
+        for tool in (*runtime._builtin_tools.values(), *tools):
+            runtime.register(tool)
         try:
             async with recovery.compensator:
                 try:
-                    yield opened
+                    yield runtime
                 finally:
-                    await opened._end()
+                    await runtime._drain()
         finally:
-            await end_tasks(opened._rollbacks.tasks)
+            await end_tasks(runtime._rollbacks.tasks)
 
-    async def _end(self) -> None:
+    async def _drain(self) -> None:
         """Cancel queued requests and wait for running tools.
 
         This must finish before the compensator stops, because a late result sent now still needs its undo.
         """
-        self._is_ending = True
-        for call, task in self._requests.items():
+        self._is_closing = True
+        for call, task in self._task_by_call.items():
             if call.is_waiting:
                 task.cancel()
-        await self._services.running.close(self._tools_grace_ms)
+        await self._services.running_tools.close(self._tools_grace_ms)
 
     def plan_close(self, within_ms: int) -> None:
         """Shorten the waits of the upcoming shutdown to fit in `within_ms`."""
-        self._tools_grace_ms = round(within_ms * _TOOLS_SHARE)
+        self._tools_grace_ms = round(within_ms * _TOOL_GRACE_FRACTION)
         self.recovery.plan_close(within_ms)
 
     @property
     def tasks(self) -> "list[asyncio.Task[Any]]":
         """The tasks that shutdown waits for."""
-        return [*self._services.running.tasks, *self._rollbacks.tasks, *self.recovery.compensator.tasks]
+        return [*self._services.running_tools.tasks, *self._rollbacks.tasks, *self.recovery.compensator.tasks]
 
     def running(self) -> list[tuple[str, str | None]]:
         """Return (tool name, call_id if open) for each call waiting or running in this process. Thread-safe."""
-        requests = [(call.request.tool.name, call.call_id) for call in self._requests.copy()]
+        requests = [(call.request.tool.name, call.call_id) for call in self._task_by_call.copy()]
         runs = self.unfinished.runs.copy().values()
-        at_work = {(run.tool.name, run.call_id) for run in runs if run.task is not None and run.is_at_work}
-        return [(tool, call_id) for tool, call_id in (*requests, *at_work.difference(requests)) if self._is_users(tool)]
+        active = {(run.tool.name, run.call_id) for run in runs if run.task is not None and run.is_running}
+        return [
+            (tool, call_id) for tool, call_id in (*requests, *active.difference(requests)) if self._is_user_tool(tool)
+        ]
 
-    def _is_users(self, tool: str) -> bool:
-        return tool.removeprefix(self._services.agent) not in self._own_tools
+    def _is_user_tool(self, tool: str) -> bool:
+        return tool.removeprefix(self._services.agent) not in self._builtin_tools
 
     def register(self, tool: Tool) -> None:
         """Add or replace a tool, and start any undos that were waiting for it."""
@@ -231,12 +241,12 @@ class Calls:
 
     async def until_log_is_read(self) -> None:
         """Wait until `unfinished` includes the calls left by earlier processes."""
-        await self.recovery.has_read_the_log.wait()
+        await self.recovery.caught_up.wait()
 
     @property
     def is_idle(self) -> bool:
         """Whether no call of this process is open or being undone."""
-        return not self._requests and not self.unfinished.runs and not self._rollbacks.tasks
+        return not self._task_by_call and not self.unfinished.runs and not self._rollbacks.tasks
 
     # ---- running and cancelling calls --------------------------------------------------------------------------------
 
@@ -250,29 +260,31 @@ class Calls:
 
     def start(self, request: Request) -> Started:
         """Start a request in the background. Use `wait` to get its result."""
-        if self._is_ending and request.outer is None:
+        if self._is_closing and request.outer is None:
             raise ConnectionClosedError
         if request.labels:
-            require_fit(request.labels, request.tool.name)
-        if request.tool.finishes and len(request.labels) >= MOST_OF_A_USER:
-            most = MOST_OF_A_USER - 1
-            raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {most} labels. Remove one')
+            validate_labels(request.labels, request.tool.name)
+        if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:
+            max_labels = MAX_USER_LABELS - 1
+            raise UsageError(
+                f'{request.tool.name}: a call with in_doubt="finish" may have {max_labels} labels. Remove one'
+            )
         if request.before is not None and not request.resources:
             raise UsageError(f"{request.tool.name}: its resource= gave no name, and before= needs one")
-        call = Call(self._services, request, self._end_if_cancelled)
-        self._requests[call] = self._services.spawn(self._run(call))
-        return Started(call, self._requests[call])
+        call = Call(self._services, request, self._apply_cancellation)
+        self._task_by_call[call] = self._services.spawn(self._run(call))
+        return Started(call, self._task_by_call[call])
 
     async def wait(self, started: Started) -> Ended:
         """Return the result of a started request. Cancellation behaves as in `run`."""
         try:
-            return await _result_of(started.task)
+            return await _await_shielded(started.task)
         except asyncio.CancelledError:
             caller = asyncio.current_task()
             if started.task.cancelled() and caller is not None and not caller.cancelling():
                 # Shutdown cancelled the request; the caller itself was not cancelled.
                 raise ConnectionClosedError from None
-            self._leave(started)
+            self._detach_caller(started)
             raise
 
     async def take_back(self, request: Started | Ended) -> Ended | None:
@@ -282,14 +294,14 @@ class Calls:
         """
         if isinstance(request, Started):
             request.call.request.undo_if_cancelled = True
-            self._leave(request)
+            self._detach_caller(request)
             await asyncio.wait([request.task])
             if request.task.cancelled():
                 return None
             request = request.task.result()
         outcome, run = request
         if isinstance(outcome, Committed) and run is not None:
-            report = await self.undo(run.call_id, wait=False, asking=[around.call_id for around in run.chain])
+            report = await self.undo(run.call_id, wait=False, asking=[ancestor.call_id for ancestor in run.chain])
             if report.undone:
                 outcome = Compensating(outcome.call_id, outcome.incarnation, outcome.epoch, TAKEN_BACK)
         return Ended(outcome, run)
@@ -305,12 +317,12 @@ class Calls:
         """
         if isinstance(request, Ended):
             return request
-        self._leave(request)
+        self._detach_caller(request)
         request.call.stop_waiting()
         await asyncio.wait([request.task])
         return None if request.task.cancelled() else request.task.result()
 
-    def _leave(self, started: Started) -> None:
+    def _detach_caller(self, started: Started) -> None:
         """Handle a caller that has stopped waiting.
 
         A queued request is cancelled. An open call continues unless `undo_if_cancelled` is set.
@@ -319,82 +331,84 @@ class Calls:
         if not task.done():
             call.is_cancelled = True
             # Several requests may share one call. Only cancelling the last of them aborts it.
-            others = (other for other in self._requests if not other.is_cancelled)
-            call.is_to_be_given_up = call.request.undo_if_cancelled and not any(map(call.is_for_call_of, others))
+            waiting_calls = (other for other in self._task_by_call if not other.is_cancelled)
+            call.should_abort = call.request.undo_if_cancelled and not any(map(call.is_same_call, waiting_calls))
             if call.is_waiting:
                 task.cancel()
-            self._end_if_cancelled(call)
+            self._apply_cancellation(call)
 
     async def _run(self, call: Call) -> Ended:
         """Check write permission and ledger support, run the request, and record its metrics."""
-        ended = None
+        call_result = None
         stopwatch = None
-        if RECORDERS and self._is_users(call.request.tool.name):
+        if RECORDERS and self._is_user_tool(call.request.tool.name):
             stopwatch = Stopwatch(call.request.execute)
             call.request.execute = stopwatch.execute
         try:
             await require_right_to_write(self.log.connection, Result)
-            if call.request.tool.finishes and not self._has_seen_ledgers:
+            if call.request.tool.finishes and not self._has_checked_ledgers:
                 # Query a dummy ledger to fail early if the processor does not support ledgers.
                 await self.log.ledger(tries(CallRef("", 0))).require_head('in_doubt="finish"')
-                self._has_seen_ledgers = True
+                self._has_checked_ledgers = True
             if tracing.is_tracing():
-                ended = await _run_in_span(call)
+                call_result = await _run_in_span(call)
             else:
-                ended = await call.run()
-            if call.request.identity.is_key and call.request.tool.name != self._own_tools[TRANSACTION].name:
-                self._warn_if_keys_are_forgotten(self.log.retention_ms)
-            return ended
+                call_result = await call.run()
+            if call.request.identity.is_key and call.request.tool.name != self._builtin_tools[TRANSACTION].name:
+                self._warn_if_keys_expire_soon(self.log.retention_ms)
+            return call_result
         finally:
-            del self._requests[call]
+            del self._task_by_call[call]
             if stopwatch is not None:
                 tool = call.request.tool.name.removeprefix(self._services.agent)
-                stopwatch.record(self.log.source, tool, call, None if ended is None else ended.outcome)
+                stopwatch.record(self.log.source, tool, call, None if call_result is None else call_result.outcome)
 
     async def say_how_long_keys_last(self) -> None:
         """Warn if keys expire in under a week. If the retention is not known yet, the first keyed call warns."""
         if isinstance(connection := self.log.connection, KnowsRetention):
             with suppress(EpochfenceError, TimeoutError):
-                async with timeout(_RETENTION_S):
-                    self._warn_if_keys_are_forgotten(await connection.retention_ms())
+                async with timeout(_RETENTION_QUERY_TIMEOUT_S):
+                    self._warn_if_keys_expire_soon(await connection.retention_ms())
 
-    def _warn_if_keys_are_forgotten(self, retention_ms: int | None) -> None:
-        if not self._has_warned_of_keys and retention_ms is not None and retention_ms < _WEEK_MS:
-            self._has_warned_of_keys = True
+    def _warn_if_keys_expire_soon(self, retention_ms: int | None) -> None:
+        if not self._has_warned_of_key_expiry and retention_ms is not None and retention_ms < _WEEK_MS:
+            self._has_warned_of_key_expiry = True
             log.warning(
                 "the log forgets a key after this many hours. Its tool then runs again, with the same idempotency key",
                 hours=round(retention_ms / 3_600_000, 3),
                 what_to_do="set the processor's retention_ms to the time in which a key can come again",
             )
 
-    def _end_if_cancelled(self, call: Call) -> None:
+    def _apply_cancellation(self, call: Call) -> None:
         """If the caller has cancelled, abort its open call, or let a finishing call continue without it."""
-        if call.is_to_be_given_up and call.call_id is not None:
+        if call.should_abort and call.call_id is not None:
             self.give_up(call.call_id)
         elif call.is_cancelled:
-            call.leave_finishing_call()
+            call.detach_finishing_call()
 
     def give_up(self, call_id: str) -> None:
         """Abort an open call. If its tool runs in this process, the result is withheld until the abort is logged."""
         run = self.unfinished.runs.get(call_id)
-        if run is None or run.cancelling is None:
-            cancelling = self._services.spawn(self._cancel(call_id))
+        if run is None or run.cancel_task is None:
+            cancel_task = self._services.spawn(self._cancel(call_id))
             if run is not None:
-                run.cancelling = cancelling
-                run.apply(RunEvent.GIVEN_UP)
+                run.cancel_task = cancel_task
+                run.apply(RunEvent.ABORTED)
 
     async def _cancel(self, call_id: str) -> None:
         """Write the abort to the log, retrying through outages unless the runtime is closing."""
         while True:
             try:
-                state = known(await self.log.planner.cancel(call_id))
+                state = require_known(await self.log.planner.cancel(call_id))
                 # A finishing call that already timed out would still keep a late result, so abort that too.
                 if isinstance(state, Compensating | Escalated):
-                    state = await give_up(self.log, state, await self.log.tool_call(call_id, state.incarnation))
+                    state = await abort_call(
+                        self.log, state, await self.log.fetch_tool_call(call_id, state.incarnation)
+                    )
             except ClusterError:
-                if self._is_ending:
+                if self._is_closing:
                     raise
-                await asyncio.sleep(_CANCEL_AGAIN_S)
+                await asyncio.sleep(_CANCEL_RETRY_DELAY_S)
             else:
                 break
         if isinstance(state, Committed):
@@ -404,7 +418,7 @@ class Calls:
 
     def transaction(self, name: str, timeout_ms: int) -> Transaction:
         """Create a transaction. Call its `begin` method to open it."""
-        return Transaction(self._services, self.run, self._own_tools[TRANSACTION], name, timeout_ms)
+        return Transaction(self._services, self.run, self._builtin_tools[TRANSACTION], name, timeout_ms)
 
     async def undo(self, call_id: str, *, wait: bool = True, asking: Iterable[str] = ()) -> TakenBack:
         """Undo a call in any state, idempotently. With `wait=False`, return once the undo is durably requested.
@@ -412,7 +426,7 @@ class Calls:
         `asking` lists the calls whose tools request this undo. A tool that undoes its own nested call keeps its result.
         """
         must_be(str, call_id=call_id)
-        return await self._services.rollback.undo(call_id, wait=wait, asking=set(asking))
+        return await self._services.rollback.undo(call_id, wait=wait, requester_ids=set(asking))
 
     async def rollback(
         self, conversation: str, *, after: str | None = None, bookmark: str | None = None, asking: Iterable[str] = ()
@@ -425,8 +439,8 @@ class Calls:
         entries_seen = 0
         if bookmark is not None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
-            entries_seen = conversations.entries_before(bookmark, head)
-        return await self._rollbacks.run(await self._rollbacks.choose(conversation, after, entries_seen, asking))
+            entries_seen = conversations.count_seen_entries(bookmark, head)
+        return await self._rollbacks.run(await self._rollbacks.select(conversation, after, entries_seen, asking))
 
     async def rollback_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> TakenBack:
         """Roll back the calls made after a chat turn. See `rollback`."""
@@ -435,13 +449,13 @@ class Calls:
     async def calls_of(self, conversation: str) -> list[conversations.Seen]:
         """Return this agent's calls in a conversation, oldest first."""
         must_be(str, conversation=conversation)
-        return await conversations.calls_of(self.log, self._services.agent, conversation)
+        return await conversations.fetch_calls(self.log, self._services.agent, conversation)
 
     async def unseen(
         self,
         conversation: str,
         bookmark: str | None,
-        is_lost: conversations.IsLost,
+        is_lost: conversations.IsMissing,
         within: Run | None = None,
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
@@ -453,17 +467,25 @@ class Calls:
         the model to `record_told`.
         """
         services = self._services
-        around = [] if within is None else [run.lineage.call_id for run in within.chain]
-        return await conversations.unseen(
-            self.log, services.agent, conversation, bookmark, is_lost, around, services.wait_timeout_ms, head, reader
+        parent_ids = [] if within is None else [run.lineage.call_id for run in within.chain]
+        return await conversations.fetch_updates(
+            self.log,
+            services.agent,
+            conversation,
+            bookmark,
+            is_lost,
+            parent_ids,
+            services.wait_timeout_ms,
+            head,
+            reader,
         )
 
     async def add_facts(self, seen: conversations.Seen) -> conversations.Seen:
         """If the call was aborted, return a copy with the details needed to explain that to the model."""
-        tool = self._services.unfinished.tools.get(seen.call.tool)
-        if tool is None or not isinstance(seen.state, GivenUp):
+        tool = self._services.open_calls.tools.get(seen.call.tool)
+        if tool is None or not isinstance(seen.state, AbortedState):
             return seen
-        return seen._replace(facts=await read_for_call(self._services, tool, seen.state))
+        return seen._replace(facts=await load_call_inputs(self._services, tool, seen.state))
 
     async def record_told(self, conversation: str, told: Iterable[conversations.Seen]) -> None:
         """Record that these missing calls and new outcomes from `unseen` were reported to the model.
@@ -471,4 +493,4 @@ class Calls:
         Once a finishing call's result is reported, an identical request counts as a new call. A call without a final
         outcome is reported again later.
         """
-        await conversations.record_told(self.log, self._services.agent, conversation, told)
+        await conversations.record_reported(self.log, self._services.agent, conversation, told)

@@ -14,7 +14,7 @@ import math
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 
-from epochfence.calls.open_calls import Target, target_of
+from epochfence.calls.open_calls import Target, compute_target
 from epochfence.calls.tools import Tool
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import reader_of
@@ -24,14 +24,14 @@ from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Verdict
 
-_KEEP_MS = 3_600_000
+_CACHE_TTL_MS = 3_600_000
 
 
 @dataclass(slots=True)
-class _Openings:
+class _TargetHistory:
     """The calls opened with one target. The list is complete from `complete_since_ms` on."""
 
-    opened_ms: dict[str, int] = field(default_factory=dict)
+    opened_ms_by_id: dict[str, int] = field(default_factory=dict)
     complete_since_ms: float = math.inf
 
 
@@ -41,93 +41,101 @@ class SkippedCalls:
     def __init__(self, connection: Connection, tools: Mapping[str, Tool]) -> None:
         self._connection = connection
         self._tools = tools
-        self._watched: dict[Target, _Openings] = {}
-        self._waiting: list[tuple[Target, int]] = []
+        self._history_by_target: dict[Target, _TargetHistory] = {}
+        self._pending_queries: list[tuple[Target, int]] = []
         """(target, since_ms) of each `find_duplicates` call in progress."""
-        self._search: asyncio.Task[None] | None = None
-        self._kept_until_ms = 0
+        self._search_task: asyncio.Task[None] | None = None
+        self._cache_expiry_ms = 0
 
-    async def find_equal_calls(self, target: Target, since_ms: int) -> list[str]:
+    async def find_duplicates(self, target: Target, since_ms: int) -> list[str]:
         """Return the ids of calls with this target opened after `since_ms`. Raises ClusterError or LogError.
 
         The search survives cancellation, so the undo's next attempt does not have to restart it.
         """
-        self._waiting.append((target, since_ms))
+        self._pending_queries.append((target, since_ms))
         try:
-            while not self._is_known(target, since_ms):
+            while not self._is_cached(target, since_ms):
                 await self._join_search()
         finally:
-            self._waiting.remove((target, since_ms))
-        return [call_id for call_id, opened_ms in self._watched[target].opened_ms.items() if opened_ms > since_ms]
+            self._pending_queries.remove((target, since_ms))
+        return [
+            call_id
+            for call_id, opened_ms in self._history_by_target[target].opened_ms_by_id.items()
+            if opened_ms > since_ms
+        ]
 
-    def take(self, committed: CommittedDecision) -> None:
+    def apply(self, committed: CommittedDecision) -> None:
         """Update the cache with a live decision, or discard the cache if it has expired."""
-        if not self._watched:
+        if not self._history_by_target:
             return
-        if self._search is None and not self._waiting and self._connection.now_ms() > self._kept_until_ms:
-            self._watched = {}
+        if (
+            self._search_task is None
+            and not self._pending_queries
+            and self._connection.now_ms() > self._cache_expiry_ms
+        ):
+            self._history_by_target = {}
         else:
-            self._note_opening(committed)
+            self._record_opening(committed)
 
     async def close(self) -> None:
         """Cancel a running search."""
-        await end_tasks([] if self._search is None else [self._search])
+        await end_tasks([] if self._search_task is None else [self._search_task])
 
-    def _is_known(self, target: Target, since_ms: int) -> bool:
-        return target in self._watched and self._watched[target].complete_since_ms <= since_ms
+    def _is_cached(self, target: Target, since_ms: int) -> bool:
+        return target in self._history_by_target and self._history_by_target[target].complete_since_ms <= since_ms
 
     async def _join_search(self) -> None:
-        if self._search is None:
-            self._search = asyncio.create_task(self._search_log())
-            self._search.add_done_callback(self._note_end_of_search)
-        search = self._search
+        if self._search_task is None:
+            self._search_task = asyncio.create_task(self._search_log())
+            self._search_task.add_done_callback(self._on_search_done)
+        search = self._search_task
         await asyncio.wait([search])
         search.result()
 
-    def _note_end_of_search(self, search: "asyncio.Task[None]") -> None:
-        self._search = None
-        self._kept_until_ms = self._connection.now_ms() + _KEEP_MS
+    def _on_search_done(self, search: "asyncio.Task[None]") -> None:
+        self._search_task = None
+        self._cache_expiry_ms = self._connection.now_ms() + _CACHE_TTL_MS
         if not search.cancelled():
             # Retrieve the exception, or asyncio would log it when no waiter is left.
             search.exception()
 
     async def _search_log(self) -> None:
         """Run both scans for the pending queries."""
-        unknown = [asked for asked in self._waiting if not self._is_known(*asked)]
-        if not unknown:
+        uncached = [query for query in self._pending_queries if not self._is_cached(*query)]
+        if not uncached:
             return
-        since_ms = min(asked_ms for _, asked_ms in unknown)
-        if self._watched:
+        since_ms = min(query_ms for _, query_ms in uncached)
+        if self._history_by_target:
             # Undos may come newest first. Doubling the range keeps the sum of all searches proportional to the longest.
             since_ms = max(0, since_ms - abs(self._connection.now_ms() - since_ms))
-        start = await reader_of(self._connection).offsets_at(since_ms)
-        targets = {target for target, _ in unknown}
-        async for committed in self._read_to_end(start):
+        start_offsets = await reader_of(self._connection).offsets_at(since_ms)
+        targets = {target for target, _ in uncached}
+        async for committed in self._read_to_end(start_offsets):
             decision = committed.decision
-            if decision.verdict is not Verdict.OPEN and (target := self._dispatched_target(decision)):
+            if decision.verdict is not Verdict.OPEN and (target := self._get_dispatch_target(decision)):
                 targets.add(target)
         # Register the targets before the second scan, so that no decision falls between the scan and `apply`.
-        searched = [self._watched.setdefault(target, _Openings()) for target in targets]
-        async for committed in self._read_to_end(start):
-            self._note_opening(committed)
-        for openings in searched:
-            openings.complete_since_ms = min(openings.complete_since_ms, since_ms)
+        histories = [self._history_by_target.setdefault(target, _TargetHistory()) for target in targets]
+        async for committed in self._read_to_end(start_offsets):
+            self._record_opening(committed)
+        for history in histories:
+            history.complete_since_ms = min(history.complete_since_ms, since_ms)
 
-    async def _read_to_end(self, start: Mapping[int, int]) -> AsyncIterator[CommittedDecision]:
-        async for batch in self._connection.read(start):
+    async def _read_to_end(self, start_offsets: Mapping[int, int]) -> AsyncIterator[CommittedDecision]:
+        async for batch in self._connection.read(start_offsets):
             for committed in batch.decisions:
                 yield committed
             if batch.caught_up:
                 return
 
-    def _note_opening(self, committed: CommittedDecision) -> None:
+    def _record_opening(self, committed: CommittedDecision) -> None:
         decision = committed.decision
-        target = self._dispatched_target(decision) if decision.verdict is Verdict.OPEN else None
-        if target is not None and target in self._watched:
-            self._watched[target].opened_ms[decision.call_id] = committed.timestamp_ms
+        target = self._get_dispatch_target(decision) if decision.verdict is Verdict.OPEN else None
+        if target is not None and target in self._history_by_target:
+            self._history_by_target[target].opened_ms_by_id[decision.call_id] = committed.timestamp_ms
 
-    def _dispatched_target(self, decision: Decision) -> Target | None:
+    def _get_dispatch_target(self, decision: Decision) -> Target | None:
         dispatch = decision.dispatch
         if dispatch is None or dispatch.tool not in self._tools or is_undo(decision.call_id):
             return None
-        return target_of(self._tools[dispatch.tool], dispatch.arguments)
+        return compute_target(self._tools[dispatch.tool], dispatch.arguments)

@@ -21,7 +21,7 @@ InDoubt = Literal["undo", "finish"]
 """How to resolve a call in doubt: undo it, or complete it by lookup or retry."""
 
 SETTLE_MS = 10_000
-_EPOCHS = 8
+_MAX_EPOCHS = 8
 _SHORT_SETTLE_MS = 25_000
 """How long an undo can stay open before the watchdog, at its default grace period, consumes an epoch."""
 
@@ -44,7 +44,7 @@ class CannotUndoNow(NoAnswer):
     """Raise from an undo that sent nothing because credentials are missing. It then waits for `Tool.can_undo`."""
 
 
-async def _check_nothing() -> None:
+async def _noop_check() -> None:
     pass
 
 
@@ -67,7 +67,7 @@ class Effect:
     labels: Mapping[str, str]
     is_last: bool
     run: CompensationRun = field(repr=False)
-    check_last: LastCheck = field(default=_check_nothing, repr=False, compare=False)
+    check_last: LastCheck = field(default=_noop_check, repr=False, compare=False)
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class Tool:
     def __post_init__(self) -> None:
         if not self.name:
             raise UsageError("the name of a tool must not be empty")
-        require_in_doubt(self.in_doubt)
+        validate_in_doubt(self.in_doubt)
         if not 1 <= self.timeout_ms <= self.longest_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its timeout must be 1 ms to 30 days, and not longer than its max_timeout")
         if not 0 <= self.settle_ms <= MAX_TIMEOUT_MS:
@@ -141,8 +141,8 @@ class Tool:
     def quiet_ms(self) -> int:
         """The time from a call's start until none of its backend requests can still take effect."""
         # A retry may start just before the deadline.
-        last_try_ms = self.timeout_ms if self.finishes else 0
-        return self.longest_ms + last_try_ms + self.settle_ms
+        last_attempt_ms = self.timeout_ms if self.finishes else 0
+        return self.longest_ms + last_attempt_ms + self.settle_ms
 
     @cached_property
     def timeout_in_log_ms(self) -> int:
@@ -167,9 +167,9 @@ class Tool:
     @cached_property
     def max_epochs(self) -> int:
         """The epoch limit per call. Even without an undo, a finishing call needs spare epochs for a late result."""
-        return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.finishes else _EPOCHS
+        return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.finishes else _MAX_EPOCHS
 
 
-def require_in_doubt(in_doubt: object) -> None:
+def validate_in_doubt(in_doubt: object) -> None:
     if in_doubt not in get_args(InDoubt):
         raise UsageError(f'in_doubt is {in_doubt!r:.40}: write in_doubt="finish" or in_doubt="undo"')

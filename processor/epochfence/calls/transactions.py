@@ -42,7 +42,7 @@ log = Log()
 
 
 @dataclass(eq=False)
-class InnerCall:
+class NestedCall:
     """A request made in a transaction's block.
 
     `roll_back` aborts or undoes it when its caller will not get the result, and returns the new state.
@@ -50,14 +50,14 @@ class InnerCall:
 
     tool: str
     task: "asyncio.Task[Ended]"
-    take_back: Callable[[], Coroutine[Any, Any, Ended | None]]
+    roll_back: Callable[[], Coroutine[Any, Any, Ended | None]]
     is_abandoned: bool = False
     is_left_running: bool = False
     """Whether the block has stopped waiting for the task or thread that awaits this call."""
-    taking_back: "asyncio.Task[Ended | None] | None" = None
+    rollback_task: "asyncio.Task[Ended | None] | None" = None
 
     @property
-    def ended(self) -> Ended | None:
+    def result(self) -> Ended | None:
         """The result, or None if the request is still running, was cancelled or raised."""
         if not self.task.done() or self.task.cancelled() or self.task.exception() is not None:
             return None
@@ -68,18 +68,18 @@ class Transaction:
     """One transaction. On the connection's event loop, call `begin`, run the block, then call `end`."""
 
     def __init__(
-        self, shared: Services, run: Callable[[Request], Awaitable[Ended]], tool: Tool, name: str, timeout_ms: int
+        self, services: Services, run: Callable[[Request], Awaitable[Ended]], tool: Tool, name: str, timeout_ms: int
     ) -> None:
-        self._shared = shared
-        self._run = run
+        self._services = services
+        self._run_request = run
         self.name = name
         self._tool = replace(tool, timeout_ms=timeout_ms)
-        self._inner: list[InnerCall] = []
-        self._with_nested: list[InnerCall] = []
+        self._direct_calls: list[NestedCall] = []
+        self._all_calls: list[NestedCall] = []
         """The direct calls plus those of nested transactions."""
         self.enclosing: Transaction | None = None
         """The parent transaction, if this one is nested."""
-        self._takings_back: list[asyncio.Task[Ended | None]] = []
+        self._rollback_tasks: list[asyncio.Task[Ended | None]] = []
         self.checks_of_callers: set[Callable[[], None]] = set()
         """Polling callbacks for callers that cannot signal cancellation. Each abandons its call if the caller left."""
         self.future_of_block: object = None
@@ -98,11 +98,13 @@ class Transaction:
 
         The transaction's name is scoped to its conversation, its parent call (`outer`) and its `step`.
         """
-        await self._shared.calls.ledger(ledgers.conversation(conversation or self.name)).require_head("a transaction")
+        await self._services.call_log.ledger(ledgers.conversation(conversation or self.name)).require_head(
+            "a transaction"
+        )
         loop = asyncio.get_running_loop()
-        self._begun: asyncio.Future[Run] = loop.create_future()
-        self._block: asyncio.Future[BaseException | None] = loop.create_future()
-        parts = [self._shared.agent + self.name]
+        self._started: asyncio.Future[Run] = loop.create_future()
+        self._block_exit: asyncio.Future[BaseException | None] = loop.create_future()
+        parts = [self._services.agent + self.name]
         if conversation:
             parts.append(conversation)
         if outer is not None:
@@ -114,38 +116,38 @@ class Transaction:
 
         def run_id(number: int) -> str:
             self.number = number
-            return _call_id(*parts, str(number))
+            return _build_call_id(*parts, str(number))
 
         arguments = json.dumps({"name": self.name}).encode()
         identity = Key(run_id(0), run_id=run_id, step=step)
         request = Request(self._tool, arguments, self._execute, identity, conversation or self.name, outer)
         request.undo_if_cancelled = True
-        self._whole = asyncio.ensure_future(self._run(request))
+        self._call_task = asyncio.ensure_future(self._run_request(request))
         try:
-            either: list[asyncio.Future[Any]] = [self._whole, self._begun]
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            futures: list[asyncio.Future[Any]] = [self._call_task, self._started]
+            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         except BaseException as error:
-            self._block.set_result(error)
-            self._whole.cancel()
+            self._block_exit.set_result(error)
+            self._call_task.cancel()
             raise
-        if self._begun.done():
-            self.outer = self._begun.result()
+        if self._started.done():
+            self.outer = self._started.result()
             return None
-        ended = self._whole.result()
-        if not isinstance(ended.outcome, Committed):
-            return ended
+        call_result = self._call_task.result()
+        if not isinstance(call_result.outcome, Committed):
+            return call_result
         self.is_repeated = True
-        self.outer = Run(self._tool, ended.outcome.call_id, outer, self._shared.record_heartbeat)
-        self.outer.opened(ended.outcome.incarnation, None)
+        self.outer = Run(self._tool, call_result.outcome.call_id, outer, self._services.record_heartbeat)
+        self.outer.mark_opened(call_result.outcome.incarnation, None)
         self.outer.has_ended = True
         return None
 
     async def _execute(self, call: RunningCall) -> bytes:
         """Act as the transaction's tool: unblock `begin`, then wait for the block to exit."""
-        self._begun.set_result(call.run)
-        error = await self._block
+        self._started.set_result(call.run)
+        error = await self._block_exit
         if error is not None:
-            if call.run.unlogged:
+            if call.run.unlogged_arguments:
                 withhold_message(error)
             raise AbortedError(error)
         return b"{}"
@@ -155,118 +157,126 @@ class Transaction:
     async def until_calls_may_start(self) -> None:
         """Wait until the abandoned calls are durably rolled back."""
         self._check_callers()
-        while pending := [task for task in self._takings_back if not task.done()]:
+        while pending := [task for task in self._rollback_tasks if not task.done()]:
             await asyncio.wait(pending)
 
     def _check_callers(self) -> None:
         for check in list(self.checks_of_callers):
             check()
 
-    def add(self, call: InnerCall) -> None:
+    def add(self, call: NestedCall) -> None:
         """Register a request started by the block."""
-        self._inner.append(call)
+        self._direct_calls.append(call)
         transaction: Transaction | None = self
         while transaction is not None:
-            transaction._with_nested.append(call)
+            transaction._all_calls.append(call)
             transaction = transaction.enclosing
 
-    def abandon(self, call: InnerCall, *, may_be_repeated: bool) -> None:
+    def abandon(self, call: NestedCall, *, may_be_repeated: bool) -> None:
         """Roll back a call whose caller stopped waiting. With `may_be_repeated`, defer that until `end`."""
         call.is_abandoned = True
         if not may_be_repeated:
-            self._take_back(call)
+            self._start_rollback(call)
 
-    def _take_back(self, call: InnerCall) -> None:
-        if call.taking_back is None and not self.is_repeated and not self._block.done():
-            call.taking_back = self._shared.spawn(call.take_back())
-            self._takings_back.append(call.taking_back)
+    def _start_rollback(self, call: NestedCall) -> None:
+        if call.rollback_task is None and not self.is_repeated and not self._block_exit.done():
+            call.rollback_task = self._services.spawn(call.roll_back())
+            self._rollback_tasks.append(call.rollback_task)
 
     @property
     def calls_with_effect(self) -> dict[str, str]:
         """Tool names by call_id for the calls that may have had an effect, including those in nested blocks."""
-        ends = [(call.ended, call.tool) for call in self._with_nested]
-        return {end.outcome.call_id: tool for end, tool in ends if end and not isinstance(end.outcome, Failed)}
+        results = [(call.result, call.tool) for call in self._all_calls]
+        return {
+            result.outcome.call_id: tool
+            for result, tool in results
+            if result and not isinstance(result.outcome, Failed)
+        }
 
     @property
     def has_all_undos(self) -> bool:
         """Whether each of `calls_with_effect` has an undo."""
-        tools = self._shared.unfinished.tools
-        return all(tools[self._shared.agent + name].undo is not None for name in self.calls_with_effect.values())
+        tools = self._services.open_calls.tools
+        return all(tools[self._services.agent + name].undo is not None for name in self.calls_with_effect.values())
 
-    async def _leave_nothing_in_flight(self) -> None:
+    async def _drain_calls(self) -> None:
         """Wait for awaited calls and roll back unobserved ones. Stop at the deadline, which undoes everything."""
         # Let a task created on the block's last line start.
         await asyncio.sleep(0)
         self._check_callers()
-        for call in self._inner:
+        for call in self._direct_calls:
             call.is_left_running |= not call.task.done()
-        while not self._whole.done() and not self._block.done():
-            awaited: list[asyncio.Future[Any]] = [call.task for call in self._inner if not call.is_abandoned]
-            pending = [task for task in (*awaited, *self._takings_back) if not task.done()]
+        while not self._call_task.done() and not self._block_exit.done():
+            awaited: list[asyncio.Future[Any]] = [call.task for call in self._direct_calls if not call.is_abandoned]
+            pending = [task for task in (*awaited, *self._rollback_tasks) if not task.done()]
             if pending:
-                await asyncio.wait([*pending, self._whole], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([*pending, self._call_task], return_when=asyncio.FIRST_COMPLETED)
                 # Let the finished call's caller resume, since it may start another call.
                 await asyncio.sleep(0)
                 continue
-            unknown = self._calls_unknown_to_the_block()
-            if not unknown:
+            unobserved = self._find_unobserved_calls()
+            if not unobserved:
                 break
-            for call in unknown:
-                self._take_back(call)
-        for call in self._inner:
-            self._check_taken_back(call)
+            for call in unobserved:
+                self._start_rollback(call)
+        for call in self._direct_calls:
+            self._check_rollback(call)
 
     def _warn_of_calls_left_running(self) -> None:
         """Warn about successful calls whose results the block may not have read."""
-        left = {}
-        awaited = set()
-        for call in self._inner:
-            if call.is_abandoned or call.ended is None or not isinstance(call.ended.outcome, Committed):
+        unawaited_tool_by_id = {}
+        awaited_ids = set()
+        for call in self._direct_calls:
+            if call.is_abandoned or call.result is None or not isinstance(call.result.outcome, Committed):
                 continue
             if call.is_left_running:
-                left[call.ended.outcome.call_id] = call.tool
+                unawaited_tool_by_id[call.result.outcome.call_id] = call.tool
             else:
-                awaited.add(call.ended.outcome.call_id)
-        calls = [f"{tool} ({call_id})" for call_id, tool in left.items() if call_id not in awaited]
-        if calls:
+                awaited_ids.add(call.result.outcome.call_id)
+        descriptions = [
+            f"{tool} ({call_id})" for call_id, tool in unawaited_tool_by_id.items() if call_id not in awaited_ids
+        ]
+        if descriptions:
             log.warning(
                 "a transaction's block has not waited for some calls, and has not cancelled them. Their effects stand",
                 transaction=self.name,
-                calls=", ".join(calls),
+                calls=", ".join(descriptions),
                 what_to_do="undo each unwanted call. In the block, cancel its task, or use the tool's timeout",
             )
 
-    def _calls_unknown_to_the_block(self) -> list[InnerCall]:
+    def _find_unobserved_calls(self) -> list[NestedCall]:
         """Return the calls that could take effect without the block knowing.
 
         These are abandoned calls, and timed-out ones, which may still succeed under `in_doubt="finish"`.
         """
-        heard = [call.ended.outcome for call in self._inner if call.ended is not None and not call.is_abandoned]
-        answered = {outcome.call_id for outcome in heard if isinstance(outcome, Committed)}
-        unknown = []
-        for call in self._inner:
+        observed_outcomes = [
+            call.result.outcome for call in self._direct_calls if call.result is not None and not call.is_abandoned
+        ]
+        succeeded_ids = {outcome.call_id for outcome in observed_outcomes if isinstance(outcome, Committed)}
+        unobserved = []
+        for call in self._direct_calls:
             outcome = None
-            if call.ended is not None:
-                outcome = call.ended.outcome
-            if call.taking_back is not None or (outcome is not None and outcome.call_id in answered):
+            if call.result is not None:
+                outcome = call.result.outcome
+            if call.rollback_task is not None or (outcome is not None and outcome.call_id in succeeded_ids):
                 continue
             if call.is_abandoned or isinstance(outcome, Compensating):
-                unknown.append(call)
-        return unknown
+                unobserved.append(call)
+        return unobserved
 
-    def _check_taken_back(self, call: InnerCall) -> None:
+    def _check_rollback(self, call: NestedCall) -> None:
         """Prevent the commit by raising if the call's rollback did not reach the log. Log an irreversible success."""
-        if call.taking_back is None or not call.taking_back.done() or call.taking_back.cancelled():
+        if call.rollback_task is None or not call.rollback_task.done() or call.rollback_task.cancelled():
             return
-        error = call.taking_back.exception()
+        error = call.rollback_task.exception()
         if isinstance(error, ClusterError):
             raise error
-        ended = None
+        call_result = None
         if error is None:
-            ended = call.taking_back.result()
-        if ended is not None and ended.run is not None and isinstance(ended.outcome, Committed):
-            said = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
-            log.error(said, call_id=ended.outcome.call_id, transaction=self.name)
+            call_result = call.rollback_task.result()
+        if call_result is not None and call_result.run is not None and isinstance(call_result.outcome, Committed):
+            message = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
+            log.error(message, call_id=call_result.outcome.call_id, transaction=self.name)
 
     # ---- commit and abort --------------------------------------------------------------------------------------------
 
@@ -277,8 +287,8 @@ class Transaction:
     def _end_block(self, error: BaseException | None) -> None:
         assert self.outer is not None
         self.outer.has_ended = True
-        if not self._block.done():
-            self._block.set_result(error)
+        if not self._block_exit.done():
+            self._block_exit.set_result(error)
 
     async def end(self, error: BaseException | None) -> tuple[Ended, NotUndone | None]:
         """Commit, or roll back after an error or timeout and wait a bounded time for the undos.
@@ -287,31 +297,31 @@ class Transaction:
         """
         try:
             if error is None:
-                await self._leave_nothing_in_flight()
+                await self._drain_calls()
         except BaseException as interruption:
             self.abort(interruption)
             raise
         self._end_block(error)
-        ended = await asyncio.shield(self._whole)
-        state = ended.outcome
+        call_result = await asyncio.shield(self._call_task)
+        state = call_result.outcome
         if isinstance(state, Committed):
             self._warn_of_calls_left_running()
         if not isinstance(state, Compensating | Escalated):
-            return ended, None
+            return call_result, None
         with suppress(TimeoutError):
-            async with timeout(self._shared.wait_timeout_ms / 1000):
-                report = await self._shared.rollback.until_undone(state)
-            left = next(iter(report.not_undone), None)
-            kind: type[Compensated | Escalated] = Compensated
-            if left is not None and left.call_id == state.call_id:
-                kind = Escalated
-            now = kind(state.call_id, state.incarnation, state.epoch, reason=state.reason)
-            return Ended(now, ended.run), left
-        return ended, None
+            async with timeout(self._services.wait_timeout_ms / 1000):
+                report = await self._services.rollback.wait_until_undone(state)
+            not_undone = next(iter(report.not_undone), None)
+            outcome_type: type[Compensated | Escalated] = Compensated
+            if not_undone is not None and not_undone.call_id == state.call_id:
+                outcome_type = Escalated
+            final_state = outcome_type(state.call_id, state.incarnation, state.epoch, reason=state.reason)
+            return Ended(final_state, call_result.run), not_undone
+        return call_result, None
 
 
-def _call_id(*parts: str) -> str:
-    text = TRANSACTION + call_ids.for_business_key(*parts).removeprefix("key")
-    if len(text) <= MAX_CALL_ID_BYTES:
-        return text
-    return f"{TRANSACTION}-sha256/{hashlib.sha256(text.encode()).hexdigest()}"
+def _build_call_id(*parts: str) -> str:
+    call_id = TRANSACTION + call_ids.for_business_key(*parts).removeprefix("key")
+    if len(call_id) <= MAX_CALL_ID_BYTES:
+        return call_id
+    return f"{TRANSACTION}-sha256/{hashlib.sha256(call_id.encode()).hexdigest()}"

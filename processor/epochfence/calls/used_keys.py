@@ -19,63 +19,63 @@ from epochfence.protocol.conventions.ledgers import CallRef, KeyUse
 
 log = Log()
 
-KEEP_MS = 30 * 24 * 3600 * 1000
-WHY_NOT_UNDONE = "an expired call had the same key and UUID, and the undo could remove its effect"
+RETENTION_MS = 30 * 24 * 3600 * 1000
+UNDO_REFUSAL_REASON = "an expired call had the same key and UUID, and the undo could remove its effect"
 
 
-async def record_start(calls: CallLog, call: CallRef) -> bool:
+async def record_start(call_log: CallLog, call_ref: CallRef) -> bool:
     """Record that the tool is about to start. Return whether an expired call with this id may have an effect."""
-    ledger = calls.ledger(ledgers.key_use(call.call_id))
-    use = KeyUse(call.incarnation)
-    head = await ledger.append(use, expect=0, keep_ms=KEEP_MS)
+    ledger = call_log.ledger(ledgers.key_use(call_ref.call_id))
+    key_use = KeyUse(call_ref.incarnation)
+    head = await ledger.append(key_use, expect=0, keep_ms=RETENTION_MS)
     if head is None or head.accepted:
         return False
-    newest = await ledger.newest(head)
-    if newest is not None and newest.entry.is_other_than(call):
+    newest = await ledger.read_newest_record(head)
+    if newest is not None and newest.entry.is_other_than(call_ref):
         # Keep pointing at the expired call; the append only renews the retention.
-        use = newest.entry
-        _warn_of_repeat(call)
-    await ledger.append(use, keep_ms=KEEP_MS)
-    return use.is_other_than(call)
+        key_use = newest.entry
+        _warn_of_reuse(call_ref)
+    await ledger.append(key_use, keep_ms=RETENTION_MS)
+    return key_use.is_other_than(call_ref)
 
 
-async def warn_if_repeat(calls: CallLog, call: CallRef) -> None:
+async def warn_if_reused(call_log: CallLog, call_ref: CallRef) -> None:
     """Warn a request that joins this call if the backend or lookup may return an expired call's result."""
-    if await has_earlier_effect(calls, call):
-        _warn_of_repeat(call)
+    if await has_earlier_effect(call_log, call_ref):
+        _warn_of_reuse(call_ref)
 
 
-def _warn_of_repeat(call: CallRef) -> None:
+def _warn_of_reuse(call_ref: CallRef) -> None:
     log.warning(
         "a call repeats an expired key, with the same UUID. Its backend may drop the request or repeat the effect",
-        call_id=call.call_id,
+        call_id=call_ref.call_id,
         what_to_do="if the effect may recur, put its period into the key. Otherwise raise retention_ms",
     )
 
 
-async def record_no_effect(calls: CallLog, call: CallRef) -> None:
+async def record_no_effect(call_log: CallLog, call_ref: CallRef) -> None:
     """Withdraw the call's entry, best effort. At worst, a later undo is escalated unnecessarily."""
-    ledger = calls.ledger(ledgers.key_use(call.call_id))
+    ledger = call_log.ledger(ledgers.key_use(call_ref.call_id))
     with suppress(ClusterError):
-        newest = await ledger.newest(await ledger.head())
-        if newest is not None and newest.entry.incarnation == call.incarnation:
-            await ledger.append(KeyUse(None), expect=newest.number, keep_ms=KEEP_MS)
+        newest = await ledger.read_newest_record(await ledger.fetch_head())
+        if newest is not None and newest.entry.incarnation == call_ref.incarnation:
+            await ledger.append(KeyUse(None), expect=newest.number, keep_ms=RETENTION_MS)
 
 
-async def has_earlier_effect(calls: CallLog, call: CallRef) -> bool:
+async def has_earlier_effect(call_log: CallLog, call_ref: CallRef) -> bool:
     """Return whether an expired call with the same id may have an effect."""
-    use = await calls.ledger(ledgers.key_use(call.call_id)).read_newest()
-    return use is not None and use.is_other_than(call)
+    key_use = await call_log.ledger(ledgers.key_use(call_ref.call_id)).fetch_newest_entry()
+    return key_use is not None and key_use.is_other_than(call_ref)
 
 
-async def pass_on(calls: CallLog, refused: CallRef, next_id: str) -> None:
+async def forward_idempotency_key(call_log: CallLog, refused_ref: CallRef, next_id: str) -> None:
     """Pass a refused run's idempotency key to the next run, if an expired call may have an effect under it."""
-    use = await calls.ledger(ledgers.key_use(refused.call_id)).read_newest()
-    if use is not None and use.is_other_than(refused):
-        inherited = KeyUse(None, use.inherited_key or refused.call_id)
-        await calls.ledger(ledgers.key_use(next_id)).append(inherited, expect=0, keep_ms=KEEP_MS)
+    key_use = await call_log.ledger(ledgers.key_use(refused_ref.call_id)).fetch_newest_entry()
+    if key_use is not None and key_use.is_other_than(refused_ref):
+        inherited = KeyUse(None, key_use.inherited_key or refused_ref.call_id)
+        await call_log.ledger(ledgers.key_use(next_id)).append(inherited, expect=0, keep_ms=RETENTION_MS)
 
 
-async def inherited_key(calls: CallLog, call_id: str) -> str | None:
-    use = await calls.ledger(ledgers.key_use(call_id)).read_newest()
-    return None if use is None else use.inherited_key
+async def fetch_inherited_key(call_log: CallLog, call_id: str) -> str | None:
+    key_use = await call_log.ledger(ledgers.key_use(call_id)).fetch_newest_entry()
+    return None if key_use is None else key_use.inherited_key

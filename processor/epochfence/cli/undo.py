@@ -10,18 +10,18 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from epochfence.calls.call_log import CallLog, read
+from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.calls.rollback.by_an_operator import (
-    CANNOT,
-    NEEDS_A_PERSON,
+    CANNOT_UNDO,
+    ESCALATED,
     NO_PROCESS,
     TO_UNDO,
     UNDONE,
     UNFINISHED,
-    Line,
     OperatorRollback,
+    UndoStatusLine,
 )
-from epochfence.calls.rollback.reports import limit_in_words
+from epochfence.calls.rollback.reports import format_complete_since
 from epochfence.cli._lines import Lines
 from epochfence.cli._log_options import log_options
 from epochfence.cli._options import BootstrapServers, Prefix
@@ -101,16 +101,16 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
     async with connect(settings) as connection:
         asked = OperatorRollback(CallLog(connection, f"operator {user_name()}", _ANSWER_TIMEOUT_MS))
         if chosen.conversation is None:
-            await asked.choose_call(chosen.call_id or "")
+            await asked.select_call(chosen.call_id or "")
         else:
-            await asked.choose_conversation(chosen.conversation, chosen.after, chosen.agent)
-        lines = await asked.lines()
+            await asked.select_conversation(chosen.conversation, chosen.after, chosen.agent)
+        lines = await asked.preview()
         if (complete_since := await asked.complete_since()) is not None:
-            notify(limit_in_words(complete_since))
+            notify(format_complete_since(complete_since))
         if wait_s is None:
             for line in lines:
                 _print(out, line, as_json)
-            is_asked_for = await asked.is_asked_for()
+            is_asked_for = await asked.is_already_requested()
         elif lines:
             lines = [_print(out, line, as_json) async for line in asked.apply(lines, wait_s)]
     states = [line.state for line in lines]
@@ -127,23 +127,23 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
     elif TO_UNDO in states:
         notify(f"no call was changed. With --apply the command asks to undo {states.count(TO_UNDO):,} of these calls")
     if wait_s is None:
-        return CANNOT not in states
+        return CANNOT_UNDO not in states
     return set(states) <= {UNDONE}
 
 
-def _next_step(stuck: Line, log: str) -> str:
+def _next_step(stuck: UndoStatusLine, log: str) -> str:
     if stuck.reason == NO_PROCESS:
         return "Start the agent or proxy if it does not run"
     step = f"`{command('audit timeline', stuck.call_id, log)}` shows how the next undo stands"
-    if stuck.state != NEEDS_A_PERSON:
+    if stuck.state != ESCALATED:
         return step
     return f"{step}. `{command('resolve', stuck.call_id, log)}` tries it again, or closes it with --done or --keep"
 
 
-def _print(out: Lines, line: Line, as_json: bool) -> Line:
+def _print(out: Lines, line: UndoStatusLine, as_json: bool) -> UndoStatusLine:
     """Print a call's status and return it unchanged."""
     # Keys that start with "@" are internal metadata.
-    arguments = {name: value for name, value in read(line.arguments).items() if not name.startswith("@")}
+    arguments = {name: value for name, value in parse_json_object(line.arguments).items() if not name.startswith("@")}
     if as_json:
         out.json(json.dumps(line._asdict() | {"arguments": arguments}).encode() + b"\n")
         return line

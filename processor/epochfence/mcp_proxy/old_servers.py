@@ -39,7 +39,7 @@ class OldServers:
             f"{', '.join(old.running_tools)} has not answered. It is ended after `linger_s`, a minute by default. "
             f"If it blocks this instance, the user can end it now with `kill -9 -{pid}`. Its effect is then unknown."
             for old, pid in self.pids.items()
-            if old.has_left
+            if old.is_disconnected
             and old.last_call_s < session.began_s
             and old.account.lasting == session.account.lasting
             and old.running_tools

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from epochfence.calls.call_log import NOBODY
+from epochfence.calls.call_log import NO_RUNNER
 from epochfence.clients import connect
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
@@ -96,7 +96,7 @@ async def _status_of(path: Path, files: DaemonFiles) -> ConfigStatus:
         return ConfigStatus(str(path), keeper_runs, calls, str(error) or "the log does not answer")
     ended = {daemon.daemon_name() for daemon in daemons if not daemon.is_in_use}
     if daemons and not keeper_runs:
-        ended.add(NOBODY)
+        ended.add(NO_RUNNER)
     calls = [_left_behind(call) if call.by in ended else call for call in calls]
     return ConfigStatus(str(path), keeper_runs, calls, None)
 

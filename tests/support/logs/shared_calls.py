@@ -11,8 +11,8 @@ def by_row(args):
 async def previewed(shop, call_id=None):
     connection = await shop.stack.enter_async_context(shop.cluster.connect())
     asked = OperatorRollback(CallLog(connection, "operator", 30_000))
-    await (asked.choose_conversation("trip", None, None) if call_id is None else asked.choose_call(call_id))
-    return asked, await asked.lines()
+    await (asked.select_conversation("trip", None, None) if call_id is None else asked.select_call(call_id))
+    return asked, await asked.preview()
 
 
 async def book(fence, add, block, name="trip", then=lambda: None):

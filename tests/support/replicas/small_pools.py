@@ -20,7 +20,7 @@ def small_pools(size):
         return
     with (
         mock.patch.object(bulkhead, "THREADS_OF_A_TOOL", size),
-        mock.patch.object(compensation, "_UNDOS_OF_A_TOOL", size),
+        mock.patch.object(compensation, "_MAX_CONCURRENT_UNDOS_PER_TOOL", size),
         mock.patch.object(fenced_call, "needs_thread", return_value=True),
     ):
         yield

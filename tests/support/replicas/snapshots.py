@@ -27,7 +27,7 @@ class Reader:
             self.take(committed)
 
     def take(self, committed):
-        self._unfinished.take(committed)
+        self._unfinished.apply(committed)
         self._dispatches.take(committed)
         decision = committed.decision
         if decision.status is not None:
@@ -36,7 +36,12 @@ class Reader:
 
     def open_work(self):
         calls = {
-            call.call_id: (call.token, call.released, retry_delay_ms(call, 10**6), [getattr(call, f) for f in _FACTS])
+            call.call_id: (
+                call.token,
+                call.undo_decision,
+                retry_delay_ms(call, 10**6),
+                [getattr(call, f) for f in _FACTS],
+            )
             for call in self._unfinished
         }
         dispatches = {(opened.call_id, opened.seq) for opened in self._dispatches}

@@ -190,7 +190,9 @@ async def test_equal_chats_share_no_digest(shop):
     digests = []
     for name in ("one", "two"):
         await unstored_booking(fence, book, name)
-        stored = [await log.entries(await log.head(f"{kind}/{name}")) for kind in ("receipts", "conversation")]
+        stored = [
+            await log.read_records(await log.fetch_head(f"{kind}/{name}")) for kind in ("receipts", "conversation")
+        ]
         assert all(stored)
         digests.append(set(re.findall(r"(?:\b|%20)([0-9a-f]{8})\b", str(stored))))
     assert len(digests[0]) >= 5

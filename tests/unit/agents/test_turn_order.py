@@ -2,7 +2,7 @@
 
 from itertools import permutations
 
-from epochfence.calls.call_log import Numbered
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.turn_order import TurnOrder
 from epochfence.protocol.conventions.ledgers import CallRequested, TurnMark
 
@@ -19,8 +19,8 @@ def test_the_declared_order_holds_in_every_order_of_the_entries():
     for retried in AFTER:
         for order in set(permutations("aabbcc" + 2 * retried)):
             turns = {turn: entries_of(turn) for turn in AFTER}
-            entries = [Numbered(number, 0, next(turns[turn])) for number, turn in enumerate(order, 1)]
+            entries = [LedgerRecord(number, 0, next(turns[turn])) for number, turn in enumerate(order, 1)]
             calls = {one.number: one.entry.call_id for one in entries if isinstance(one.entry, CallRequested)}
             for kept in (None, *AFTER):
                 later = {number for number, turn in calls.items() if turn > (kept or "")}
-                assert TurnOrder(entries, "").requests_after(kept) == later, (order, kept)
+                assert TurnOrder(entries, "").find_requests_after(kept) == later, (order, kept)

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from epochfence.calls import Key
-from epochfence.calls.advice.facts import read_for_request
-from epochfence.calls.advice.rules import CallFacts, ErrorSummary, choose_advice
+from epochfence.calls.advice.facts import load_request_inputs
+from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary, choose_advice
 from epochfence.calls.advice.texts import describe_advice, describe_failure, describe_rollback
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Kept, UnderWay
@@ -16,7 +16,7 @@ ERROR = "error: OSError"
 
 
 def facts_of(names, **more):
-    return CallFacts(**dict.fromkeys(names.split(), True), **more)
+    return AdviceInputs(**dict.fromkeys(names.split(), True), **more)
 
 
 @pytest.mark.parametrize(
@@ -80,13 +80,13 @@ def test_a_rollback_is_not_called_done_while_a_late_effect_is_undone():
     ],
 )
 def test_a_long_wait_of_a_retry_is_announced_and_rounded_up(reason, lands_ms, end):
-    facts = CallFacts(can_undo=True, lands_within_ms=lands_ms, wait_timeout_ms=121_000)
+    facts = AdviceInputs(can_undo=True, lands_within_ms=lands_ms, wait_timeout_ms=121_000)
     assert describe_advice(Compensating("a", 1, 2, reason), facts).endswith(end)
 
 
 async def read_facts(replica, **options):
     request = replica.request("a", **options)
-    return await read_for_request(replica.calls._services, request, *await replica.calls.run(request))
+    return await load_request_inputs(replica.calls._services, request, *await replica.calls.run(request))
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from epochfence.calls.alert_deduplication import receiver_id
+from epochfence.calls.alert_deduplication import fingerprint_callback
 from epochfence.clients.attention import with_all_clear
 from epochfence.operations.watch_webhooks import Command
 
@@ -17,6 +17,6 @@ def receivers():
 
 
 def test_receivers_differ_by_their_code_and_their_bound_texts():
-    ids = [receiver_id(function) for function in receivers()]
+    ids = [fingerprint_callback(function) for function in receivers()]
     assert len(set(ids)) == len(ids)
-    assert ids == [receiver_id(function) for function in receivers()]
+    assert ids == [fingerprint_callback(function) for function in receivers()]

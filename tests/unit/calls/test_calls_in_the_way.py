@@ -7,9 +7,9 @@ from itertools import permutations
 import pytest
 
 from epochfence.calls import BusyError, PersonNeeded
-from epochfence.calls.call_log import ref_of
+from epochfence.calls.call_log import to_call_ref
 from epochfence.calls.resource_queue import TicketsAhead
-from epochfence.calls.resources import CHANGED_SINCE, Resources
+from epochfence.calls.resources import RESOURCE_CHANGED_REASON, Resources
 from epochfence.protocol.conventions.fleet import QueueJoined, QueueLeft, queue
 from tests.support.logs.scripted_calls import (
     FAILS,
@@ -125,7 +125,7 @@ async def test_an_outer_call_holds_its_resource_after_a_deeply_nested_call_on_it
 @scenario
 async def test_an_undo_and_its_preview_look_through_later_calls_without_an_effect(fleet, later, is_changed, row):
     replica = await fleet.replica(timeout_ms=100, settle_ms=0)
-    first = ref_of(await replica.book("a", resources=["x", "y"]))
+    first = to_call_ref(await replica.book("a", resources=["x", "y"]))
     for kind in later.split():
         fleet.tool.replies = [{"refused": REFUSES, "failed": FAILS}.get(kind, Reply())]
         fleet.undo.replies = [Reply(error=lambda: PersonNeeded("it has shipped"))] * (
@@ -136,12 +136,12 @@ async def test_an_undo_and_its_preview_look_through_later_calls_without_an_effec
             await replica.calls.undo(kind)
     await asyncio.sleep(1)
     resources = Resources(replica.calls.log)
-    assert await resources.is_changed_since(first, ()) == is_changed
-    assert not await resources.is_changed_since(first, later.split())
+    assert await resources.has_undo_conflict(first, ()) == is_changed
+    assert not await resources.has_undo_conflict(first, later.split())
     report = await replica.calls.undo("a")
     assert ("a" in fleet.seats, [left.reason for left in report.not_undone]) == (
         is_changed,
-        [CHANGED_SINCE] * is_changed,
+        [RESOURCE_CHANGED_REASON] * is_changed,
     )
 
 
@@ -176,21 +176,21 @@ async def test_a_preview_counts_an_outer_call_as_a_change_but_not_an_inner_call(
         return (await replica.book("inner", outer=call.run, resources=["x"])).payload
 
     replica = await fleet.replica()
-    outer = ref_of(await replica.book("outer", execute=execute, resources=["x", "y"]))
-    inner = ref_of(await replica.calls.log.state("inner"))
+    outer = to_call_ref(await replica.book("outer", execute=execute, resources=["x", "y"]))
+    inner = to_call_ref(await replica.calls.log.fetch_state("inner"))
     resources = Resources(replica.calls.log)
-    assert not await resources.is_changed_since(outer, ())
-    assert [await resources.is_changed_since(inner, going) for going in ([], ["outer"])] == [True, False]
-    assert await resources.held_around(inner) == {"x", "y"}
+    assert not await resources.has_undo_conflict(outer, ())
+    assert [await resources.has_undo_conflict(inner, going) for going in ([], ["outer"])] == [True, False]
+    assert await resources.fetch_chain_resources(inner) == {"x", "y"}
 
 
 def test_the_tickets_ahead_do_not_depend_on_the_order_of_reading():
     for leavings in permutations([QueueLeft(1, True), QueueLeft(2, True), QueueLeft(4, False)]):
         ahead = TicketsAhead(6)
         for number, entry in enumerate(leavings, 8):
-            ahead.take(number, entry)
+            ahead.apply(number, entry)
         for number in range(7, 0, -1):
-            ahead.take(number, QueueJoined(str(number), "replica"))
+            ahead.apply(number, QueueJoined(str(number), "replica"))
         assert ahead.call_ids == ["3", "5"]
 
 
@@ -207,7 +207,9 @@ async def test_a_replica_takes_tickets_for_five_seconds_after_it_has_seen_anothe
     await asyncio.sleep(seconds)
     await replica.book("b", resources=["row"])
     await asyncio.sleep(1)
-    assert [one.entry for one in await ledger.entries(await ledger.head(), 3)] == [QueueLeft(3, True)] * tickets
+    assert [one.entry for one in await ledger.read_records(await ledger.fetch_head(), 3)] == [
+        QueueLeft(3, True)
+    ] * tickets
 
 
 @scenario

@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.calls import Key, PersonNeeded
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.conversations import IS_AWAITED, opened_before, with_undo_around
+from epochfence.calls.conversations import IS_AWAITED, attach_parent_undo, fetch_call_ids_before
 from epochfence.clients.operator import Operator
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
@@ -266,11 +266,11 @@ async def test_a_success_shows_the_undo_of_a_transaction_two_levels_around_it(fl
     await replica.book("middle", execute=middle, outer=transaction.outer)
     await replica.book("last", outer=transaction.outer)
     seen = (await replica.calls.calls_of("trip"))[2]
-    assert (await with_undo_around(replica.calls.log, seen)).undo is None
+    assert (await attach_parent_undo(replica.calls.log, seen)).undo is None
     fleet.undo.replies = [Reply(5)]
     transaction.abort(ValueError())
     await asyncio.sleep(1)
-    assert (await with_undo_around(replica.calls.log, seen)).undo.call_id == transaction.outer.call_id
+    assert (await attach_parent_undo(replica.calls.log, seen)).undo.call_id == transaction.outer.call_id
     assert ("lost", "a", Compensating) in await History(replica).read(lambda fields: fields["call"] == "a")
 
 
@@ -281,7 +281,7 @@ async def test_a_bookmark_includes_its_last_call(fleet):
     await replica.book("a")
     await history.read()
     await replica.book("b")
-    assert await opened_before(replica.calls.log, "", "trip", history.bookmark) == {"a"}
+    assert await fetch_call_ids_before(replica.calls.log, "", "trip", history.bookmark) == {"a"}
     await replica.calls.rollback("trip", bookmark=history.bookmark)
     assert fleet.seats == ["a"]
 
@@ -298,5 +298,5 @@ async def test_a_bookmark_includes_its_last_call(fleet):
 )
 def test_a_bookmark_counts_only_within_its_own_ledger(change, suffix, read):
     head = {"name": "trip", "incarnation": 1, "count": 10}
-    text = Bookmark(9, [4], [6]).text(SimpleNamespace(**head))
-    assert Bookmark.of(text + suffix, SimpleNamespace(**head | change)) == read
+    text = Bookmark(9, [4], [6]).format(SimpleNamespace(**head))
+    assert Bookmark.parse(text + suffix, SimpleNamespace(**head | change)) == read

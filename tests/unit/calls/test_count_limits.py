@@ -23,7 +23,7 @@ async def test_a_request_passes_at_most_a_thousand_runs(fleet, monkeypatch, refu
     async def not_started(run):
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
-    monkeypatch.setattr(lifecycle, "_MOST_RUNS", lifecycle._MOST_RUNS - 990)  # these runs would take seconds
+    monkeypatch.setattr(lifecycle, "_MAX_RUNS", lifecycle._MAX_RUNS - 990)  # these runs would take seconds
     replica = await fleet.replica()
     for number in range(refusals):
         await replica.calls.log.planner.run(not_started, b"a", tool="book", call_id=Identity("a").run_id(number))
@@ -37,7 +37,7 @@ async def test_ten_thousand_contended_resources_are_remembered(fleet, others, ta
     replica = await fleet.replica()
     resources = replica.calls._services.resources
     for name in ["row", *map(str, range(others))]:
-        resources.note_contention(name)
+        resources.record_contention(name)
     assert resources.update_contention("row") == takes_ticket
     assert (type(await replica.book("a", resources=["row"])), fleet.seats) == (Committed, ["a"])
 
@@ -48,7 +48,7 @@ async def test_the_log_is_asked_about_a_holder_after_ten_thousand_other_successe
     replica = await fleet.replica()
     success = await replica.book("a", resources=["row"])
     for number in range(others):
-        replica.calls._services.resources.note_success(replace(success, call_id=str(number)))
+        replica.calls._services.resources.record_success(replace(success, call_id=str(number)))
     assert (type(await replica.book("b", resources=["row"])), fleet.seats) == (Committed, ["a", "b"])
     assert fleet.cluster.decisions("a")[-1].decision.is_question == is_asked
 
@@ -59,6 +59,6 @@ async def test_late_answers_are_awaited_for_ten_thousand_targets(fleet, others, 
     replica = await fleet.replica()
     await fleet.crash_in_call("a")
     await asyncio.sleep(60)
-    unfinished = replica.calls._services.unfinished
-    unfinished._silent.update({("other", b"%d" % number): [] for number in range(others)})
-    assert (unfinished.awaits_late_answer(replica.tool, b"a"), fleet.seats) == (is_awaited, [])
+    unfinished = replica.calls._services.open_calls
+    unfinished._watched_targets.update({("other", b"%d" % number): [] for number in range(others)})
+    assert (unfinished.may_get_late_result(replica.tool, b"a"), fleet.seats) == (is_awaited, [])

@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from epochfence.calls.finishing.client_retries import Fate
-from epochfence.calls.finishing.deliveries import Deliveries, Delivery
+from epochfence.calls.finishing.client_retries import EffectStatus
+from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from epochfence.protocol.events import Timeout
 from tests.support.logs.scripted_calls import (
     FAILS,
@@ -27,7 +27,7 @@ def delivery_of(call_id, account="ada", **fields):
 
 @asynccontextmanager
 async def connected(replica):
-    deliveries = Deliveries()
+    deliveries = DeliveryTracker()
     async with deliveries.connected(replica.calls.log, ""):
         yield deliveries
 
@@ -36,10 +36,10 @@ async def read_pending(fleet):
     """What a new replica finds."""
     async with connected(await fleet.replica()) as deliveries:
         await deliveries.refresh()
-        return {call_id: delivery.fate for call_id, delivery in deliveries.pending.items()}
+        return {call_id: delivery.status for call_id, delivery in deliveries.pending.items()}
 
 
-@pytest.mark.parametrize(("seconds", "pending"), [(9.9, {"a": Fate.SUCCEEDED}), (10.1, {})])
+@pytest.mark.parametrize(("seconds", "pending"), [(9.9, {"a": EffectStatus.SUCCEEDED}), (10.1, {})])
 @scenario
 async def test_a_close_waits_ten_seconds_for_its_entries(fleet, seconds, pending):
     replica = await fleet.replica()
@@ -60,7 +60,7 @@ async def test_a_failed_entry_is_retried_before_the_next_one(fleet, is_received)
         deliveries.mark_pending(delivery_of("a"))
         if is_received:
             deliveries.mark_received(delivery_of("a"))
-    assert await read_pending(fleet) == ({} if is_received else {"a": Fate.UNKNOWN})
+    assert await read_pending(fleet) == ({} if is_received else {"a": EffectStatus.UNKNOWN})
 
 
 @pytest.mark.parametrize(("seconds", "pending"), [(86_399, ["a"]), (86_401, [])])
@@ -100,8 +100,8 @@ async def test_a_call_is_followed_after_a_reconnection_and_a_failed_read(fleet):
         deliveries.mark_pending(delivery)
     replica.fail(of_type(Timeout, call_id="a"))
     async with deliveries.connected(replica.calls.log, ""):
-        await delivery.ended
-    assert (delivery.fate, delivery.payload, now()) == (Fate.SUCCEEDED, b"booked", about(20))
+        await delivery.outcome_ready
+    assert (delivery.status, delivery.payload, now()) == (EffectStatus.SUCCEEDED, b"booked", about(20))
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ async def test_an_equal_call_of_a_dead_replica_runs_until_its_lease_ends(fleet, 
         await asyncio.sleep(asks_at - now())
         own = delivery_of("b", account)
         await second.record_request(own)
-        assert (await second.find_open_elsewhere(own) is not None) is is_open
+        assert (await second.find_running_duplicate(own) is not None) is is_open
         assert list(second.pending) == pending
 
 
@@ -140,16 +140,16 @@ async def test_a_success_is_unknown_until_its_undo_has_succeeded(fleet):
     await replica.calls.undo("a", wait=False)
     async with connected(replica) as deliveries:
         await deliveries.read_outcome(delivery)
-        assert delivery.fate is Fate.UNKNOWN
+        assert delivery.status is EffectStatus.UNKNOWN
         await replica.calls.undo("a")
         await deliveries.read_outcome(delivery)
-        assert delivery.fate is Fate.FAILED
+        assert delivery.status is EffectStatus.FAILED
 
 
-@pytest.mark.parametrize(("told", "pending"), [(Fate.UNKNOWN, ["a"]), (Fate.SUCCEEDED, [])])
+@pytest.mark.parametrize(("told", "pending"), [(EffectStatus.UNKNOWN, ["a"]), (EffectStatus.SUCCEEDED, [])])
 @scenario
 async def test_a_client_that_was_told_of_a_doubt_is_owed_its_end(fleet, told, pending):
-    replica, delivery = await fleet.replica(), delivery_of("a", fate=told)
+    replica, delivery = await fleet.replica(), delivery_of("a", status=told)
     await replica.book("a")
     async with connected(replica) as deliveries:
         deliveries.mark_received(delivery)

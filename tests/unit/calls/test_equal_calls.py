@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from epochfence.calls.call_log import Numbered
-from epochfence.calls.finishing.duplicate_calls import DuplicateCalls, Index, target_digest
+from epochfence.calls.call_log import LedgerRecord
+from epochfence.calls.finishing.duplicate_calls import DuplicateDetector, DuplicateIndex, target_digest
 from epochfence.clients.function_runner import NoEffect
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallAwaited, CallRequested, CallTold
@@ -21,9 +21,9 @@ def left(call_id):
 
 
 def index_of(entries):
-    index = Index(1)
+    index = DuplicateIndex(1)
     for number, entry in [*enumerate(entries, 1)] * 2:  # parallel calls read the same entries
-        index.take(Numbered(number, 0, entry))
+        index.apply(LedgerRecord(number, 0, entry))
     return index
 
 
@@ -45,24 +45,24 @@ RERUN = request("rerun", first_run="own")
         ([A, B, left("a"), left("b"), OWN], "ba", "ba", False),
         ([A, B, left("a"), left("b"), CallTold("b", "", None), OWN], "ba", "a", False),
         ([request("x", first_run="a"), left("x"), OWN], "x", "x", True),
-        ([request("a", outer="o"), request("b", tool="mail"), request("c", b"other"), OWN], "", "", False),
+        ([request("a", parent_id="o"), request("b", tool="mail"), request("c", b"other"), OWN], "", "", False),
     ],
 )
 def test_only_the_entries_before_the_first_request_of_a_call_count(entries, before, untold, follows_a):
     index = index_of(entries)
-    assert (ids(index.before(RERUN)), ids(index.left_before(RERUN))) == (before, untold)
-    assert index.comes_after_leaving(RERUN, "a") is follows_a
+    assert (ids(index.duplicates_before(RERUN)), ids(index.abandoned_before(RERUN))) == (before, untold)
+    assert index.directly_follows_abandoned(RERUN, "a") is follows_a
 
 
 @pytest.mark.parametrize(("entries", "later"), [([OWN, A], ""), ([OWN, A, left("own"), B, request("c"), RERUN], "cb")])
 def test_only_a_call_after_the_caller_has_left_replaces_a_rerun(entries, later):
-    assert ids(index_of(entries).since_left(RERUN, "own")) == later
+    assert ids(index_of(entries).duplicates_since_abandoned(RERUN, "own")) == later
 
 
 def test_a_success_is_read_again_after_a_new_request_for_its_id():
     index = index_of([A, B])
     index.succeeded = {"a", "b"}
-    index.take(Numbered(3, 0, A))
+    index.take(LedgerRecord(3, 0, A))
     assert index.succeeded == {"b"}
 
 
@@ -70,8 +70,8 @@ async def find_followed(replica, entries, replaces=None):
     """The call that the last entry follows, for a process that has only the log."""
     for entry in entries:
         head = await replica.calls.log.ledger(ledgers.conversation("trip")).append(entry)
-    duplicates = DuplicateCalls(replica.calls.log, replica.calls.unfinished)
-    return await duplicates.to_follow("trip", head, entries[-1], replica.tool, replaces)
+    duplicates = DuplicateDetector(replica.calls.log, replica.calls.unfinished)
+    return await duplicates.find_original("trip", head, entries[-1], replica.tool, replaces)
 
 
 @pytest.mark.parametrize(("entries", "replaces"), [([A, left("a"), OWN], None), ([OWN, left("own"), A, RERUN], "own")])

@@ -93,7 +93,7 @@ async def test_a_tool_does_not_start_after_another_replica_has_closed_its_start(
     replica = await fleet.replica(in_doubt=in_doubt)
     replica.delay(to_ledger("start/"), 2)
     caller = await replica.start("a", resources=["row"])
-    await replica.calls.log.close(f"start/a@{fleet.cluster.records()[0].incarnation}")
+    await replica.calls.log.close_ledger(f"start/a@{fleet.cluster.records()[0].incarnation}")
     await caller
     assert fleet.states["a"] == "failed"
     assert len(fleet.tool.times) == 1  # of the next run

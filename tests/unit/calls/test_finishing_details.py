@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import httpx
 import pytest
 
-from epochfence.calls.call_log import ref_of
+from epochfence.calls.call_log import to_call_ref
 from epochfence.calls.monitoring.measurement import RECORDERS
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Escalated, Failed
@@ -173,7 +173,7 @@ async def test_an_escalated_call_gets_no_attempt_after_it_has_lost_its_resource(
     fleet.tool.replies = [replace(REQUEST_LOST, takes=2)]
     (await replica.start("a", resources=resources)).cancel()
     await asyncio.sleep(120)
-    assert isinstance(await replica.calls.log.state("a"), Escalated)
+    assert isinstance(await replica.calls.log.fetch_state("a"), Escalated)
     await replica.book("a", resources=resources)
     assert len(fleet.tool.times) == starts
 
@@ -229,7 +229,7 @@ async def test_a_late_answer_is_not_kept_after_the_undo_of_its_inner_calls_has_b
     fleet.tool.replies = [Reply(), Reply(35)]
     under_way = await replica.book("a", execute=outer)
     if is_closed:  # as an older replica does
-        await replica.calls.log.ledger(ledgers.inner(str(ref_of(under_way)))).close()
+        await replica.calls.log.ledger(ledgers.inner(str(to_call_ref(under_way)))).close()
     await asyncio.sleep(40)
     assert fleet.seats == seats
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import httpx
 import pytest
 
-from epochfence.calls.finishing.remote_attempt import end_dead_try, report_late_end
+from epochfence.calls.finishing.remote_attempt import release_dead_attempt, report_late_outcome
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, KeptAnswer, UnderWay
 from epochfence.errors import ClusterError
@@ -222,9 +222,9 @@ async def test_the_late_end_of_a_remote_attempt_closes_an_escalated_call_unless_
     assert fleet.states == {"a": "needs a person"}
     if end is not FAILS:
         replica.fail(of_type(Timeout, cause=Cause.OPERATOR, source="agent"), times=2)
-    await report_late_end(replica.calls.log, ended.run, end.play())
+    await report_late_outcome(replica.calls.log, ended.run, end.play())
     await asyncio.sleep(10)
-    assert type(await replica.calls.log.state("a")) is kind
+    assert type(await replica.calls.log.fetch_state("a")) is kind
 
 
 @pytest.mark.parametrize(("lands", "seats"), [(15.9, ["a"]), (None, [])])
@@ -232,7 +232,7 @@ async def test_the_late_end_of_a_remote_attempt_closes_an_escalated_call_unless_
 async def test_an_attempt_that_is_known_dead_may_still_land(fleet, lands, seats):
     await fleet.crash_in_call("a", replace(HANGS, lands=lands), in_doubt="finish")
     replica = await fleet.replica(in_doubt="finish", lookup=True, max_attempts=1)
-    await end_dead_try(replica.calls.log, replica.tool, await replica.calls.log.state("a"))
+    await release_dead_attempt(replica.calls.log, replica.tool, await replica.calls.log.fetch_state("a"))
     await replica.start("a")
     await asyncio.sleep(13.9)
     assert fleet.states == {"a": "running"}
@@ -249,13 +249,15 @@ async def test_a_rate_limited_request_waits_for_a_thread_only_within_max_timeout
         try:
             return await fleet.book(call)
         finally:
-            call.run.free_slot()
+            call.run.release_slot()
 
     replica = await fleet.replica(**FINISH)
     fleet.tool.replies = [replace(REFUSES, error=rate_limit)]
     caller = await replica.start("a", execute=book_in_thread, needs_thread=True)
     for _ in range(THREADS_OF_A_TOOL):
-        asyncio.get_running_loop().call_at(busy_until_s, replica.calls._services.slots.request("book", 0).release)
+        asyncio.get_running_loop().call_at(
+            busy_until_s, replica.calls._services.thread_slots.request("book", 0).release
+        )
     outcome = await caller
     await asyncio.sleep(60)
     assert (isinstance(outcome, Committed), fleet.seats, len(fleet.tool.times)) == (bool(seats), seats, 1 + len(seats))

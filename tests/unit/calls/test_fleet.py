@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
-from epochfence.calls.alert_deduplication import AlertStep, next_step
-from epochfence.calls.call_log import CallLog, Numbered
-from epochfence.calls.rollback.by_an_operator import CANNOT, OperatorRollback
+from epochfence.calls.alert_deduplication import AlertAction, choose_alert_action
+from epochfence.calls.call_log import CallLog, LedgerRecord
+from epochfence.calls.rollback.by_an_operator import CANNOT_UNDO, OperatorRollback
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.conventions import fleet
@@ -193,16 +193,16 @@ def test_an_alert_that_fails_or_is_slow_is_sent_once():
 @pytest.mark.parametrize(
     ("newest", "began_ms", "step"),
     [
-        (fleet.AlertDelivery(9, is_sent=True), 0, AlertStep.SKIP),
-        (fleet.AlertDelivery(3, is_sent=True), 0, AlertStep.SEND),
-        (fleet.AlertDelivery(5, is_sent=True), 150, AlertStep.SEND),
-        (fleet.AlertDelivery(5, lease_ms=101), 0, AlertStep.WAIT),
-        (fleet.AlertDelivery(5, lease_ms=100), 0, AlertStep.SEND),
+        (fleet.AlertDelivery(9, is_sent=True), 0, AlertAction.SKIP),
+        (fleet.AlertDelivery(3, is_sent=True), 0, AlertAction.SEND),
+        (fleet.AlertDelivery(5, is_sent=True), 150, AlertAction.SEND),
+        (fleet.AlertDelivery(5, lease_ms=101), 0, AlertAction.WAIT),
+        (fleet.AlertDelivery(5, lease_ms=100), 0, AlertAction.SEND),
     ],
     ids=["its all-clear is sent", "an earlier alert", "a new replica", "another is sending", "the sender has died"],
 )
 def test_which_replica_sends_an_alert(newest, began_ms, step):
-    assert next_step(fleet.AlertDelivery(5), Numbered(1, 100, newest), began_ms, 200) is step
+    assert choose_alert_action(fleet.AlertDelivery(5), LedgerRecord(1, 100, newest), began_ms, 200) is step
 
 
 def test_snapshots_keep_the_backoff_of_an_undo_that_fails_for_an_hour():
@@ -326,14 +326,14 @@ def test_a_step_that_runs_again_after_its_call_was_forgotten_is_another_call(day
             await call(replica, 1, "trip")
             async with cluster.connect() as connection:
                 operator = OperatorRollback(CallLog(connection, "operator", 10_000))
-                await operator.choose_conversation("trip", after, None)
-                preview = await operator.lines()
+                await operator.select_conversation("trip", after, None)
+                preview = await operator.preview()
             return preview, await replica[0].rollback("trip", after=after)
 
     preview, report = run(scene())
     assert sorted(bookings.values()) == left
     assert [stays.call_id for stays in report.not_undone] == named
-    assert [line.call_id for line in preview if line.state == CANNOT] == named
+    assert [line.call_id for line in preview if line.state == CANNOT_UNDO] == named
 
 
 def test_two_agents_with_equal_call_ids_have_different_dedup_keys():

@@ -3,9 +3,9 @@
 import pytest
 
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.retry_rules import FailedAttempt, reaction_to
-from epochfence.calls.finishing.rules import Doubt, FinishOptions
-from epochfence.calls.undoing.rules import Removal, Stage, due_times, next_step
+from epochfence.calls.finishing.retry_rules import FailedAttempt, choose_failure_action
+from epochfence.calls.finishing.rules import FinishingInputs, FinishOptions
+from epochfence.calls.undoing.rules import UndoInputs, UndoStage, next_step, schedule_stages
 from epochfence.clients.attempt_verdict import AttemptVerdict
 from epochfence.protocol.conventions.tries import Ending, Tries
 
@@ -15,7 +15,9 @@ LOOKUP = PLAIN._replace(has_lookup=True)
 
 
 def removal_of(facts):
-    return Removal(**{"now_ms": 50, "has_undo": True, "has_lookup": True, "settle_ms": 5, "deadline_ms": 100} | facts)
+    return UndoInputs(
+        **{"now_ms": 50, "has_undo": True, "has_lookup": True, "settle_ms": 5, "deadline_ms": 100} | facts
+    )
 
 
 @pytest.mark.parametrize(
@@ -37,7 +39,7 @@ def removal_of(facts):
     ],
 )
 def test_the_times_of_an_undos_stages(facts, times):
-    assert list(map(due_times(removal_of(facts)).get, Stage)) == times
+    assert list(map(schedule_stages(removal_of(facts)).get, UndoStage)) == times
 
 
 @pytest.mark.parametrize(
@@ -61,7 +63,7 @@ def test_the_times_of_an_undos_stages(facts, times):
 )
 def test_the_next_step_of_an_undo(facts, expected):
     step = next_step(removal_of(facts))
-    details = {"RUN": f" {step.stage.name}", "WAIT": f" {step.until_ms} of {step.last_ms}"}
+    details = {"RUN": f" {step.stage.name}", "WAIT": f" {step.until_ms} of {step.final_stage_ms}"}
     assert step.action.name + details.get(step.action.name, "") == expected
 
 
@@ -82,7 +84,7 @@ def test_the_next_step_of_an_undo(facts, expected):
     ],
 )
 def test_the_next_step_of_a_call_in_doubt(options, tries, facts, expected):
-    step = rules.next_step(options, Doubt(tries, 50, **facts))
+    step = rules.next_step(options, FinishingInputs(tries, 50, **facts))
     assert (step.action.name, step.until_ms) == expected
 
 
@@ -97,7 +99,9 @@ def test_the_next_step_of_a_call_in_doubt(options, tries, facts, expected):
 )
 def test_only_the_future_of_a_dropped_call_depends_on_its_tool(options, stays, runs_anew, is_closed):
     def future(ending):
-        return [rule(options, ending) for rule in (rules.may_stay, rules.may_run_anew, rules.will_be_closed)]
+        return [
+            rule(options, ending) for rule in (rules.effect_may_remain, rules.can_rerun, rules.closes_automatically)
+        ]
 
     assert future(Ending.DROPPED) == [stays, runs_anew, is_closed]
     assert future(None) == future(Ending.KEPT) == [True, False, False]
@@ -107,14 +111,14 @@ def test_only_the_future_of_a_dropped_call_depends_on_its_tool(options, stays, r
 
 def test_only_a_rollback_of_a_dropped_call_changes_an_ending():
     ended = [Tries(ending=ending, answer_seq=7) for ending in Ending]
-    changes = [(tries.ending, later) for tries in ended for later in Ending if rules.end(tries, later) != tries]
+    changes = [(tries.ending, later) for tries in ended for later in Ending if rules.set_outcome(tries, later) != tries]
     assert changes == [(Ending.DROPPED, Ending.TAKEN_BACK)]
 
 
 def test_the_request_that_can_land_last_decides_when_a_call_is_quiet():
-    assert [rules.quiet_ms(Tries(2, runs_ms, 100), 5) for runs_ms in (0, 94, 96)] == [100, 100, 101]
+    assert [rules.settled_at_ms(Tries(2, runs_ms, 100), 5) for runs_ms in (0, 94, 96)] == [100, 100, 101]
     assert [rules.deadline_ms(Tries(begun, 0, 100), 5) for begun in (1, 2)] == [0, 95]
-    assert rules.held_for_retry_ms(IDEMPOTENT._replace(has_lookup=True), 7) == 0
+    assert rules.reserved_until_ms(IDEMPOTENT._replace(has_lookup=True), 7) == 0
 
 
 @pytest.mark.parametrize(
@@ -133,4 +137,7 @@ def test_the_request_that_can_land_last_decides_when_a_call_is_quiet():
 )
 def test_the_reaction_to_a_failed_attempt(verdict, facts, without_lookup, with_lookup):
     failed = FailedAttempt(AttemptVerdict[verdict], *(name in facts.split() for name in FailedAttempt._fields[1:]))
-    assert [reaction_to(failed, has_lookup=has).name for has in (False, True)] == [without_lookup, with_lookup]
+    assert [choose_failure_action(failed, has_lookup=has).name for has in (False, True)] == [
+        without_lookup,
+        with_lookup,
+    ]

@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from epochfence.calls import Key
-from epochfence.calls.rollback import WhyNotUndone
+from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.fact_loading import PlanLoader
-from epochfence.calls.rollback.plan import Gone, Listed, Scope, ScopeKind
+from epochfence.calls.rollback.plan import MissingCall, RollbackCandidate, RollbackScope, ScopeKind
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.relations import undo_id
 from tests.support.logs.scripted_calls import (
@@ -22,16 +22,16 @@ DAY_S = 24 * 3600
 
 
 def planner_of(replica, *noted):
-    planning = PlanLoader(replica.calls.log, Scope(ScopeKind.ONE_CALL), is_preview=True)
+    planning = PlanLoader(replica.calls.log, RollbackScope(ScopeKind.ONE_CALL), is_preview=True)
     for success in noted:
-        planning.memory.take_note(success.call_id, success.seq)
+        planning.retention.add_pointer(success.call_id, success.seq)
     return planning
 
 
 async def pass_time(replica, seconds):
     """The log forgets only when it decides something."""
     await asyncio.sleep(seconds)
-    await replica.calls.log.head("any")
+    await replica.calls.log.fetch_head("any")
 
 
 @scenario(retention_ms=60_000)
@@ -43,7 +43,7 @@ async def test_a_rollback_names_an_old_call_whose_opening_is_archived(fleet):
     await replica.book("b")
     delete_opening(replica, "a")
     report = await replica.calls.rollback("trip")
-    assert (report.not_undone, fleet.seats) == ([("a", "book", WhyNotUndone.FORGOTTEN.value)], ["a"])
+    assert (report.not_undone, fleet.seats) == ([("a", "book", NotUndoneReason.EXPIRED.value)], ["a"])
 
 
 @scenario(retention_ms=60_000)
@@ -51,9 +51,9 @@ async def test_a_noted_success_whose_decision_is_archived_is_forgotten_and_not_a
     replica = await fleet.replica()
     success = await replica.book("a")
     await pass_time(replica, 120)
-    assert await planner_of(replica, success).memory.state("a") == success
+    assert await planner_of(replica, success).retention.fetch_state("a") == success
     replica.connection.decision = AsyncMock(side_effect=LogError("deleted"))
-    assert await planner_of(replica, success).read_call(Listed("a")) is Gone.FORGOTTEN
+    assert await planner_of(replica, success).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED
 
 
 @scenario(retention_ms=60_000)
@@ -63,9 +63,9 @@ async def test_an_open_undo_names_its_forgotten_success_until_its_opening_is_del
     fleet.undo.replies = [HANGS]
     await replica.calls.undo("a", wait=False)
     await pass_time(replica, 100)
-    assert (await planner_of(replica).read_call(Listed("a"))).state == success
+    assert (await planner_of(replica).read_call(RollbackCandidate("a"))).state == success
     delete_opening(replica, undo_id("a"))
-    assert await planner_of(replica).read_call(Listed("a")) is Gone.FORGOTTEN
+    assert await planner_of(replica).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED
 
 
 @scenario(retention_ms=60_000)
@@ -74,7 +74,7 @@ async def test_an_undo_that_opens_between_two_questions_is_not_taken_for_a_forgo
     success = await replica.book("a")
     fleet.undo.replies = [Reply(8)]
     other.delay(lambda event: "undo-opened/" in event.call_id, 2)
-    reading = asyncio.create_task(planner_of(other, success).memory.state("a"))
+    reading = asyncio.create_task(planner_of(other, success).retention.fetch_state("a"))
     await asyncio.sleep(1)
     await replica.calls.undo("a", wait=False)
     assert (await reading, fleet.seats) == (success, ["a"])
@@ -86,4 +86,4 @@ async def test_a_noted_key_is_forgotten_once_its_holds_may_be(fleet, seconds, is
     replica = await fleet.replica()
     success = await replica.book("a", identity=Key("a"))
     await pass_time(replica, 7 * DAY_S + seconds)
-    assert (await planner_of(replica, success).read_call(Listed("a")) is Gone.FORGOTTEN) == is_forgotten
+    assert (await planner_of(replica, success).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED) == is_forgotten

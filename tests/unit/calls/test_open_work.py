@@ -9,7 +9,7 @@ import pytest
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import execution
 from epochfence.calls.rollback.by_an_operator import OperatorRollback
-from epochfence.calls.rollback.retention import Memory
+from epochfence.calls.rollback.retention import PlanRetention
 from epochfence.errors import LogError
 from epochfence.testing.memory import MemoryConnection
 from tests.support.logs.shop import scene
@@ -102,8 +102,8 @@ async def test_a_crashed_transaction_leaves_a_forgotten_call_to_its_other_holder
 async def ask_as_a_person(shop, call_id=None, states=frozenset({"waits"})):
     async with shop.cluster.connect() as connection:
         asked = OperatorRollback(CallLog(connection, "operator", 30_000))
-        await (asked.choose_conversation("trip", None, None) if call_id is None else asked.choose_call(call_id))
-        assert {line.state async for line in asked.apply(await asked.lines(), 1)} == states
+        await (asked.select_conversation("trip", None, None) if call_id is None else asked.select_call(call_id))
+        assert {line.state async for line in asked.apply(await asked.preview(), 1)} == states
 
 
 @pytest.mark.parametrize("is_rollback", [True, False])
@@ -171,7 +171,7 @@ async def test_a_rollback_whose_calls_are_lost_all_the_same_needs_a_person(shop,
     await shop.ask(fence, add, "a")
     kill()
     with monkeypatch.context() as patch:
-        patch.setattr(Memory, "renew", lambda *_: asyncio.sleep(0))
+        patch.setattr(PlanRetention, "renew", lambda *_: asyncio.sleep(0))
         await ask_as_a_person(shop)
     await pass_days(shop, 2)
     await come_back(shop)
@@ -232,8 +232,8 @@ async def test_a_second_request_finds_the_calls_that_a_waiting_rollback_has_kept
     await shop.ask(fence, add, "e")
     async with shop.cluster.connect() as connection:
         asked = OperatorRollback(CallLog(connection, "operator", 30_000))
-        await asked.choose_conversation("trip", None, None)
-        assert [line.state for line in await asked.lines()] == ["to undo"] * 4
+        await asked.select_conversation("trip", None, None)
+        assert [line.state for line in await asked.preview()] == ["to undo"] * 4
     second = asyncio.create_task(fence.rollback("trip"))
     await asyncio.sleep(10)
     shop.undo_fails = lambda undo: False
@@ -250,8 +250,8 @@ async def test_the_note_of_a_waiting_rollback_does_not_hide_a_later_call_with_th
     await shop.pass_hours(0.3)
     async with shop.cluster.connect() as connection:
         asked = OperatorRollback(CallLog(connection, "operator", 30_000))
-        await asked.choose_conversation("trip", None, None)
-        assert {line.call_id: line.state for line in await asked.lines()}["key/add/d"] == "cannot be undone"
+        await asked.select_conversation("trip", None, None)
+        assert {line.call_id: line.state for line in await asked.preview()}["key/add/d"] == "cannot be undone"
     shop.undo_fails = lambda undo: False
     await first
 
@@ -279,7 +279,7 @@ async def test_a_call_that_the_earlier_version_has_undone_is_not_undone_again_da
     for row in "ab":
         await shop.ask(fence, add, row)
     with monkeypatch.context() as patch:
-        patch.setattr(execution, "note_undo", lambda *_: asyncio.sleep(0))
+        patch.setattr(execution, "mark_undo_opened", lambda *_: asyncio.sleep(0))
         await fence.undo(shop.ids[0])
     kill()
     await ask_as_a_person(shop, states={"waits", "undone"})

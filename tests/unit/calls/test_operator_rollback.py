@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.agents import fenced
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback import WhyNotUndone
+from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.by_an_operator import NO_TOOL, UNFINISHED, OperatorRollback
 from epochfence.clients.operator import Operator
 from epochfence.protocol.conventions.relations import undo_id
@@ -22,13 +22,13 @@ async def person(shop):
 
 async def chosen(shop):
     asked = await person(shop)
-    await asked.choose_conversation("trip", None, None)
+    await asked.select_conversation("trip", None, None)
     return asked
 
 
 async def applied(shop):
     asked = await chosen(shop)
-    return [(line.state, line.reason) async for line in asked.apply(await asked.lines(), 300)]
+    return [(line.state, line.reason) async for line in asked.apply(await asked.preview(), 300)]
 
 
 async def with_a_failing_undo(shop):
@@ -45,7 +45,7 @@ async def with_a_failing_undo(shop):
 @scene
 async def test_the_preview_names_an_undo_that_has_not_succeeded_and_the_calls_behind_it(shop):
     await with_a_failing_undo(shop)
-    assert [(line.state, line.reason) for line in await (await chosen(shop)).lines()] == [
+    assert [(line.state, line.reason) for line in await (await chosen(shop)).preview()] == [
         ("to undo", "it needs a person: its undo has not succeeded"),
         ("to undo", "it waits for the undo of a later call"),
     ]
@@ -67,9 +67,9 @@ async def test_a_rollback_that_is_asked_for_twice_is_one_and_the_next_agent_does
     fence, kill = await shop.mortal(add := shop.tool())
     await shop.ask(fence, add, "a")
     kill()
-    assert not await (await chosen(shop)).is_asked_for()
+    assert not await (await chosen(shop)).is_already_requested()
     assert await applied(shop) == await applied(shop)
-    assert await (await chosen(shop)).is_asked_for()
+    assert await (await chosen(shop)).is_already_requested()
     assert sum(call_id.startswith("rollback/") for call_id in shop.states()) == 1
     await shop.replica()
     await asyncio.sleep(60)
@@ -117,7 +117,7 @@ async def test_the_preview_names_a_call_whose_answer_a_transaction_has_got_by_it
     await shop.ask(fence, add, "a")
     async with fence.transaction("other"):
         await add("a")
-    assert [(line.state, line.reason) for line in await (await chosen(shop)).lines()] == await applied(shop)
+    assert [(line.state, line.reason) for line in await (await chosen(shop)).preview()] == await applied(shop)
     ((state, reason),) = await applied(shop)
     assert (state, reason.startswith(HELD), shop.changed) == ("cannot be undone", True, {"a": 1})
     assert "`epochfence undo`" in reason
@@ -130,7 +130,7 @@ async def test_a_transaction_that_goes_with_the_same_rollback_keeps_no_call(shop
     with fence.step("trip", step=2, tool_call_id="a"):
         async with fence.transaction("other"):
             await add("a")
-    assert {line.state for line in await (await chosen(shop)).lines()} == {"to undo"}
+    assert {line.state for line in await (await chosen(shop)).preview()} == {"to undo"}
     assert (set(await applied(shop)), shop.changed) == ({("undone", "")}, {})
 
 
@@ -147,7 +147,7 @@ async def with_a_shared_inner_call(shop):
 @scene
 async def test_the_preview_of_a_transaction_with_a_call_that_stays_is_what_happens(shop):
     await with_a_shared_inner_call(shop)
-    shown = await (await chosen(shop)).lines()
+    shown = await (await chosen(shop)).preview()
     assert [line.state for line in shown] == ["to undo", "cannot be undone", "to undo"]
     assert [state for state, _ in await applied(shop)] == ["undone", "cannot be undone", "undone"]
     assert (shop.changed, shop.for_a_person()) == ({"a": 1}, [])
@@ -166,7 +166,7 @@ async def with_a_changed_inner_call(shop):
 @scene
 async def test_the_preview_of_a_transaction_with_a_call_that_will_be_refused_is_what_happens(shop):
     await with_a_changed_inner_call(shop)
-    shown = await (await chosen(shop)).lines()
+    shown = await (await chosen(shop)).preview()
     assert [line.state for line in shown] == ["to undo", "cannot be undone", "cannot be undone"]
     assert "needs a person" in shown[-1].reason
     assert [state for state, _ in await applied(shop)] == ["undone", "cannot be undone", "cannot be undone"]
@@ -187,8 +187,8 @@ async def test_a_transaction_is_undone_when_its_shared_call_has_been_undone_alon
 async def test_the_preview_of_one_call_warns_that_another_relies_on_it(shop):
     await with_a_shared_inner_call(shop)
     asked = await person(shop)
-    await asked.choose_call(shop.ids[0])
-    ((state, reason),) = [(line.state, line.reason) for line in await asked.lines()]
+    await asked.select_call(shop.ids[0])
+    ((state, reason),) = [(line.state, line.reason) for line in await asked.preview()]
     assert (state, reason.startswith(HELD)) == ("to undo", True)
 
 
@@ -201,8 +201,8 @@ async def test_a_success_that_a_person_has_kept_after_its_undo_failed_is_shown_a
         await applied(shop)
     operator = Operator(await shop.stack.enter_async_context(shop.cluster.connect()), "ada")
     assert [found async for found in operator.keep(undo_id(shop.ids[0]))]
-    kept = [("cannot be undone", WhyNotUndone.KEPT_BY_A_PERSON.value)]
-    assert [(line.state, line.reason) for line in await (await chosen(shop)).lines()] == kept
+    kept = [("cannot be undone", NotUndoneReason.KEPT_BY_OPERATOR.value)]
+    assert [(line.state, line.reason) for line in await (await chosen(shop)).preview()] == kept
     assert (await applied(shop), shop.changed) == (kept, {"a": 1})
 
 
@@ -213,7 +213,7 @@ async def test_a_late_call_without_an_undo_is_said_to_need_a_person(shop):
     await shop.ask(fence, add, "b", takes=4)
     while not shop.for_a_person():
         await asyncio.sleep(1)
-    late, in_time = (line.reason for line in await (await chosen(shop)).lines())
+    late, in_time = (line.reason for line in await (await chosen(shop)).preview())
     assert ("`epochfence resolve`" in late, in_time) == (True, "no undo")
 
 
@@ -229,7 +229,7 @@ async def test_the_refusal_of_an_earlier_rollback_is_not_the_result_of_this_one(
 async def test_a_refusal_that_holds_again_is_reported_again(shop):
     await with_a_changed_inner_call(shop)
     first = await applied(shop)
-    while await (await chosen(shop)).is_asked_for():
+    while await (await chosen(shop)).is_already_requested():
         await asyncio.sleep(1)
     assert (await applied(shop), shop.changed) == (first, {"a": 2})
     assert first[-1][1].startswith("its inner call add")
@@ -282,4 +282,4 @@ async def test_a_call_whose_resource_has_changed_is_said_to_be_asked_for_all_the
     kill()
     ((state, reason),) = await applied(shop)
     assert (state, "The request is on record" in reason, shop.changed) == ("cannot be undone", True, {"a": 2})
-    assert await (await chosen(shop)).is_asked_for()
+    assert await (await chosen(shop)).is_already_requested()

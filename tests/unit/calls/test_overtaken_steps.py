@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 from epochfence.calls import Identity, Key, recovery
-from epochfence.calls.resources import OUTER_STAYS
+from epochfence.calls.resources import PARENT_EFFECT_REASON
 from epochfence.calls.rollback.by_an_operator import OperatorRollback
 from epochfence.clients.operator import Operator
 from epochfence.clients.outcomes import (
@@ -26,8 +26,8 @@ from tests.support.logs.scripted_calls import (
 
 async def preview(replica):
     rollback = OperatorRollback(replica.calls.log)
-    await rollback.choose_conversation("trip", None, None)
-    return rollback, await rollback.lines()
+    await rollback.select_conversation("trip", None, None)
+    return rollback, await rollback.preview()
 
 
 async def keep(replica, call_id):
@@ -36,7 +36,7 @@ async def keep(replica, call_id):
 
 
 async def begin_undo_as_older_replica(replica, call_id):
-    call = CallRef(call_id, (await replica.calls.log.state(call_id)).incarnation)
+    call = CallRef(call_id, (await replica.calls.log.fetch_state(call_id)).incarnation)
     await replica.calls.log.ledger(ledgers.undos(call)).append(UndoLeaseEntry("older"), expect=0)
 
 
@@ -79,7 +79,7 @@ async def test_an_inner_call_is_not_undone_under_a_kept_outer_call_on_its_resour
             await asyncio.sleep(60)
         await keep(replica, "outer")
     report = await (await fleet.replica()).calls.undo("inner")
-    assert ([one.reason for one in report.not_undone], fleet.seats) == ([OUTER_STAYS], ["inner"])
+    assert ([one.reason for one in report.not_undone], fleet.seats) == ([PARENT_EFFECT_REASON], ["inner"])
 
 
 @scenario

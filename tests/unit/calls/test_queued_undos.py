@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 
 @pytest.fixture(autouse=True)
 def one_slot(monkeypatch):
-    monkeypatch.setattr(compensation, "_UNDOS_OF_A_TOOL", 1)
+    monkeypatch.setattr(compensation, "_MAX_CONCURRENT_UNDOS_PER_TOOL", 1)
 
 
 @pytest.mark.parametrize("waits_for", ["slot", "lookup"])

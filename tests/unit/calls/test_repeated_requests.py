@@ -6,9 +6,16 @@ from dataclasses import replace
 import pytest
 
 from epochfence.calls import TAKEN_BACK, Key, OuterCallEndedError
-from epochfence.calls.call_log import is_absent, is_over
-from epochfence.calls.identity import InStep, Slots, again_id
-from epochfence.calls.repetition_rules import NextStep, RunEnd, answer_of, is_dead_end, is_final, next_step
+from epochfence.calls.call_log import has_no_effect, is_settled
+from epochfence.calls.identity import StepIdentity, StepSlots, build_run_id
+from epochfence.calls.repetition_rules import (
+    CompletedRun,
+    RunAction,
+    choose_action,
+    is_final,
+    is_permanent_failure,
+    to_caller_outcome,
+)
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,
@@ -51,7 +58,7 @@ OPEN_UNDO = Permit("undo/a", 7, 3, "", 1, 0, "", False)
     ],
 )
 def test_which_states_end_a_call(state, facts):
-    assert [is_over(state), is_absent(state), is_final(state)] == [
+    assert [is_settled(state), has_no_effect(state), is_final(state)] == [
         fact in facts for fact in ("over", "absent", "final")
     ]
 
@@ -59,48 +66,48 @@ def test_which_states_end_a_call(state, facts):
 @pytest.mark.parametrize(
     ("end", "step", "is_dead"),
     [
-        (RunEnd(DONE), "ANSWER", False),
-        (RunEnd(DONE, is_wanted=True), "ANSWER", False),
-        (RunEnd(DONE, is_forgotten=True), "SAME_RUN", False),
-        (RunEnd(DONE, UNDONE), "ANSWER", True),
-        (RunEnd(DONE, UNDONE, is_wanted=True), "ASK_ABOUT_STEP", False),
-        (RunEnd(DONE, OPEN_UNDO, is_wanted=True), "WAIT_FOR_UNDO", False),
-        (RunEnd(DONE, ESCALATED, is_wanted=True), "ANSWER", True),
-        (RunEnd(REFUSED), "ASK_ABOUT_STEP", False),
-        (RunEnd(REFUSED, has_step_gone_on=False), "NEXT_RUN", False),
-        (RunEnd(REFUSED, has_step_gone_on=True), "ANSWER", True),
-        (RunEnd(replace(REFUSED, payload=b'{"asks":1}')), "NEXT_RUN", False),
-        (RunEnd(replace(REFUSED, payload=b'{"not_started":true}')), "NEXT_RUN", False),
-        (RunEnd(replace(REFUSED, payload=b'{"same_as":"b"}')), "FOLLOW_EQUAL_CALL", False),
-        (RunEnd(UNDOING), "ANSWER", True),
-        (RunEnd(UNDOING, is_wanted=True, has_waited=True), "ANSWER", False),
-        (RunEnd(UNSETTLED, is_wanted=True), "WAIT_FOR_UNDO", False),
-        (RunEnd(UNDONE, is_wanted=True, has_waited=True, has_step_gone_on=False), "NEXT_RUN", False),
-        (RunEnd(UNDONE, is_wanted=True, has_step_gone_on=True), "ANSWER", True),
-        (RunEnd(ESCALATED, is_wanted=True), "ANSWER", True),
-        (RunEnd(UNDER_WAY), "ANSWER", False),
-        (RunEnd(UNDER_WAY, is_wanted=True), "ANSWER", False),
+        (CompletedRun(DONE), "ANSWER", False),
+        (CompletedRun(DONE, may_rerun=True), "ANSWER", False),
+        (CompletedRun(DONE, is_expired=True), "SAME_RUN", False),
+        (CompletedRun(DONE, UNDONE), "ANSWER", True),
+        (CompletedRun(DONE, UNDONE, may_rerun=True), "ASK_ABOUT_STEP", False),
+        (CompletedRun(DONE, OPEN_UNDO, may_rerun=True), "WAIT_FOR_UNDO", False),
+        (CompletedRun(DONE, ESCALATED, may_rerun=True), "ANSWER", True),
+        (CompletedRun(REFUSED), "ASK_ABOUT_STEP", False),
+        (CompletedRun(REFUSED, has_step_advanced=False), "NEXT_RUN", False),
+        (CompletedRun(REFUSED, has_step_advanced=True), "ANSWER", True),
+        (CompletedRun(replace(REFUSED, payload=b'{"asks":1}')), "NEXT_RUN", False),
+        (CompletedRun(replace(REFUSED, payload=b'{"not_started":true}')), "NEXT_RUN", False),
+        (CompletedRun(replace(REFUSED, payload=b'{"same_as":"b"}')), "FOLLOW_EQUAL_CALL", False),
+        (CompletedRun(UNDOING), "ANSWER", True),
+        (CompletedRun(UNDOING, may_rerun=True, has_waited_for_undo=True), "ANSWER", False),
+        (CompletedRun(UNSETTLED, may_rerun=True), "WAIT_FOR_UNDO", False),
+        (CompletedRun(UNDONE, may_rerun=True, has_waited_for_undo=True, has_step_advanced=False), "NEXT_RUN", False),
+        (CompletedRun(UNDONE, may_rerun=True, has_step_advanced=True), "ANSWER", True),
+        (CompletedRun(ESCALATED, may_rerun=True), "ANSWER", True),
+        (CompletedRun(UNDER_WAY), "ANSWER", False),
+        (CompletedRun(UNDER_WAY, may_rerun=True), "ANSWER", False),
     ],
 )
 def test_the_step_after_a_run(end, step, is_dead):
-    assert (next_step(end), is_dead_end(end)) == (NextStep[step], is_dead)
+    assert (choose_action(end), is_permanent_failure(end)) == (RunAction[step], is_dead)
 
 
 @pytest.mark.parametrize(
     ("end", "is_refused", "answer"),
     [
-        (RunEnd(UNSETTLED), False, UNSETTLED),
-        (RunEnd(UNSETTLED), True, Escalated("a", 1, 2, "timeout")),
-        (RunEnd(DONE, OPEN_UNDO), False, Compensating("a", 7, 3, TAKEN_BACK)),
-        (RunEnd(DONE, Compensated("undo/a", 7, 3, True)), True, Escalated("a", 7, 3, TAKEN_BACK)),
+        (CompletedRun(UNSETTLED), False, UNSETTLED),
+        (CompletedRun(UNSETTLED), True, Escalated("a", 1, 2, "timeout")),
+        (CompletedRun(DONE, OPEN_UNDO), False, Compensating("a", 7, 3, TAKEN_BACK)),
+        (CompletedRun(DONE, Compensated("undo/a", 7, 3, True)), True, Escalated("a", 7, 3, TAKEN_BACK)),
         *(
-            (RunEnd(DONE, kind("undo/a", 7, 3)), False, kind("a", 7, 3, reason=TAKEN_BACK))
+            (CompletedRun(DONE, kind("undo/a", 7, 3)), False, kind("a", 7, 3, reason=TAKEN_BACK))
             for kind in (Compensating, Compensated, Escalated, Kept)
         ),
     ],
 )
 def test_the_answer_has_the_callers_id_and_the_state_of_the_undo(end, is_refused, answer):
-    given = answer_of(end, is_undo_refused=is_refused)
+    given = to_caller_outcome(end, is_undo_refused=is_refused)
     assert (given, given.reason) == (answer, answer.reason)
 
 
@@ -184,8 +191,8 @@ async def test_a_request_for_another_call_does_not_keep_a_cancelled_one_alive(fl
 
 def new_step():
     """A function that gives the identity of a seat's call in a new try of the step."""
-    slots = Slots("step/{}".format, "step", repeats=False)
-    return lambda seat: InStep(slots, seat, lambda call: call.arguments == seat.encode())
+    slots = StepSlots("step/{}".format, "step", merges_duplicates=False)
+    return lambda seat: StepIdentity(slots, seat, lambda call: call.arguments == seat.encode())
 
 
 @scenario
@@ -261,7 +268,7 @@ async def test_without_ledgers_the_next_slot_shows_that_a_step_has_gone_on(fleet
     assert fleet.seats == seats
 
 
-@pytest.mark.parametrize(("runs", "call_id"), [(1, "new"), (2, again_id("old", 1))])
+@pytest.mark.parametrize(("runs", "call_id"), [(1, "new"), (2, build_run_id("old", 1))])
 @scenario
 async def test_an_earlier_id_of_a_key_counts_if_any_of_its_runs_stands(fleet, runs, call_id):
     replica = await fleet.replica()

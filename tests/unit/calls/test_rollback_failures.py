@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.calls import Key
 from epochfence.calls.rollback.by_an_operator import NO_PROCESS, OperatorRollback
-from epochfence.calls.rollback.retention import for_each
+from epochfence.calls.rollback.retention import run_in_batches
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
@@ -83,7 +83,7 @@ async def test_an_undo_is_announced_again_after_ten_seconds(fleet, seconds, entr
     await replica.book("b")
     fleet.undo.replies = [Reply(seconds)]
     await replica.calls.rollback("trip")
-    assert (await replica.calls.log.head("conversation/trip")).count == 3 + entries
+    assert (await replica.calls.log.fetch_head("conversation/trip")).count == 3 + entries
 
 
 @scenario
@@ -132,8 +132,8 @@ async def test_an_operator_waits_ten_seconds_for_a_sign_of_an_agent(fleet, wait_
     await replica.close()
     began_s = now()
     operator = OperatorRollback(replica.calls.log)
-    await operator.choose_call("a")
-    assert [line.reason async for line in operator.apply(await operator.lines(), wait_s)] == [NO_PROCESS]
+    await operator.select_call("a")
+    assert [line.reason async for line in operator.apply(await operator.preview(), wait_s)] == [NO_PROCESS]
     assert now() - began_s == about(ends_at)
 
 
@@ -146,7 +146,7 @@ async def test_a_failed_step_of_a_plan_is_raised_after_its_batch_has_ended(fleet
 
     ended = []
     with pytest.raises(ConnectionError):
-        await for_each(range(129), step)
+        await run_in_batches(range(129), step)
     assert sorted([*ended, failing]) == list(range(begun))
 
 

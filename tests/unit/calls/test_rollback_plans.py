@@ -5,20 +5,20 @@ from dataclasses import replace
 import pytest
 
 from epochfence.calls.rollback.plan import (
-    Gone,
-    KnownCall,
-    Listed,
-    Pending,
-    PlanFacts,
-    Scope,
+    LoadedCall,
+    MissingCall,
+    PendingIO,
+    PlanInputs,
+    RollbackCandidate,
+    RollbackScope,
     ScopeKind,
     UndoStep,
-    decide,
-    left_to_others,
-    replaced_steps,
+    build_plan,
+    build_replaced_steps,
+    find_retained_shared_calls,
 )
-from epochfence.calls.rollback.reports import Obstacle, WhyNotUndone
-from epochfence.calls.rollback.wait_limits import OuterCall, possibly_older, wait_limits_s
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
+from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Kept
 from epochfence.protocol.conventions.holds import OPENER, Holder, Holds, Release
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
@@ -30,8 +30,8 @@ DONE = Committed("", 1, 1, b"")
 ASKED = Failed("", 1, 1, b'{"asks":1}')
 KEPT = Kept("", 1, 2)
 HOLDER = Holder("h", "h@1")
-FORGOTTEN = Obstacle(WhyNotUndone.FORGOTTEN)
-PART_OF_K = Obstacle(WhyNotUndone.PART_OF_A_KEYED_CALL, "k")
+FORGOTTEN = Blocker(NotUndoneReason.EXPIRED)
+PART_OF_K = Blocker(NotUndoneReason.PART_OF_KEYED_CALL, "k")
 
 
 def call(call_id, state=DONE, *, has_undo=True, at_ms=0, **labels):
@@ -40,7 +40,7 @@ def call(call_id, state=DONE, *, has_undo=True, at_ms=0, **labels):
     terms = 1, Policy.COMPENSATE, Orphans.COMPENSATE, 8 if has_undo else 2
     labels = {names[name]: value for name, value in labels.items()}
     opening = ToolCall("", call_id, "book", b"", "", *terms, "", "", at_ms, labels)
-    return KnownCall(replace(state, call_id=call_id), opening)
+    return LoadedCall(replace(state, call_id=call_id), opening)
 
 
 def facts_of(*calls, **facts):
@@ -50,25 +50,26 @@ def facts_of(*calls, **facts):
         "inner_calls": {found.lineage: [] for found in calls},
         "is_closed": {found.lineage: False for found in calls},
     }
-    return PlanFacts(**facts | {name: values | facts.get(name, {}) for name, values in usual.items()})
+    return PlanInputs(**facts | {name: values | facts.get(name, {}) for name, values in usual.items()})
 
 
 def entries(**times_ms):
     return [
-        Listed(call_id, "book", at_ms, number=number) for number, (call_id, at_ms) in enumerate(times_ms.items(), 1)
+        RollbackCandidate(call_id, "book", at_ms, entry_number=number)
+        for number, (call_id, at_ms) in enumerate(times_ms.items(), 1)
     ]
 
 
 def repetition(call_id):
-    return Listed(call_id, belongs=lambda _: False)
+    return RollbackCandidate(call_id, is_owned=lambda _: False)
 
 
 def rollback(**times_ms):
-    return Scope(ScopeKind.ROLLBACK, "rollback", entries(**times_ms))
+    return RollbackScope(ScopeKind.ROLLBACK, "rollback", entries(**times_ms))
 
 
 def one_call(call_id):
-    return Scope(ScopeKind.ONE_CALL, listed=[Listed(call_id)])
+    return RollbackScope(ScopeKind.ONE_CALL, listed=[RollbackCandidate(call_id)])
 
 
 def released(holder=OPENER, group="rollback", **fields):
@@ -76,13 +77,13 @@ def released(holder=OPENER, group="rollback", **fields):
 
 
 def steps_of(scope, facts):
-    plan = decide(scope, facts)
-    assert plan.pending == Pending()
+    plan = build_plan(scope, facts)
+    assert plan.pending == PendingIO()
     return {step.listed.call_id: step for step in plan.steps}
 
 
 def obstacles_of(scope, facts):
-    return {call_id: step.obstacle for call_id, step in steps_of(scope, facts).items()}
+    return {call_id: step.blocker for call_id, step in steps_of(scope, facts).items()}
 
 
 @pytest.mark.parametrize("b_ms", [None, 5, 10, 30])
@@ -92,7 +93,7 @@ def test_the_entries_of_a_ledger_keep_their_order_whatever_the_clocks_say(b_ms):
 
 @pytest.mark.parametrize(("inner_ms", "order"), [(5, "ciba"), (10, "ciba"), (20, "ciba"), (21, "icba")])
 def test_an_inner_call_is_placed_by_its_time_but_always_goes_before_its_outer_call(inner_ms, order):
-    facts = facts_of(*map(call, "abci"), inner_calls={"b@1": entries(i=inner_ms)})
+    facts = facts_of(*map(call, "abci"), nested_calls={"b@1": entries(i=inner_ms)})
     assert list(steps_of(rollback(a=10, b=10, c=20), facts)) == list(order)
 
 
@@ -102,23 +103,24 @@ def test_an_inner_call_is_placed_by_its_time_but_always_goes_before_its_outer_ca
         (rollback(o=1, i=2), (1, 2, "rollback")),
         (rollback(i=1, o=2), (1, 1, "rollback")),
         (rollback(o=1), (1, 1, "o@1")),
-        (rollback()._replace(listed=[Listed("o"), repetition("i")]), (1, 1, "o@1")),
+        (rollback()._replace(listed=[RollbackCandidate("o"), repetition("i")]), (1, 1, "o@1")),
         (one_call("o"), (1, 1, "o@1")),
-        (Scope(ScopeKind.INNER_CALLS, "o@1"), (1, 1, "o@1")),
+        (RollbackScope(ScopeKind.NESTED_CALLS, "o@1"), (1, 1, "o@1")),
     ],
 )
 def test_an_inner_call_knows_its_outer_call_and_its_entry(scope, order):
-    step = steps_of(scope, facts_of(call("o"), call("i", outer="o"), inner_calls={"o@1": entries(i=2)}))["i"]
-    assert (step.within, step.order) == ("o@1", order)
+    step = steps_of(scope, facts_of(call("o"), call("i", outer="o"), nested_calls={"o@1": entries(i=2)}))["i"]
+    assert (step.parent_lineage, step.order) == ("o@1", order)
 
 
 @pytest.mark.parametrize(
-    ("inner", "obstacle"), [(Gone.FORGOTTEN, FORGOTTEN), (call("i", has_undo=False), Obstacle(WhyNotUndone.NO_UNDO))]
+    ("inner", "obstacle"),
+    [(MissingCall.EXPIRED, FORGOTTEN), (call("i", has_undo=False), Blocker(NotUndoneReason.NO_UNDO))],
 )
 def test_an_inner_call_that_stays_and_is_listed_twice_keeps_its_outer_call(inner, obstacle):
-    facts = facts_of(call("o"), calls={"i": inner}, inner_calls={"o@1": entries(i=2)})
+    facts = facts_of(call("o"), calls={"i": inner}, nested_calls={"o@1": entries(i=2)})
     step = steps_of(rollback(o=1, i=2), facts)["i"]
-    assert (step.within, step.obstacle) == ("o@1", obstacle)
+    assert (step.parent_lineage, step.blocker) == ("o@1", obstacle)
 
 
 @pytest.mark.parametrize(
@@ -126,15 +128,15 @@ def test_an_inner_call_that_stays_and_is_listed_twice_keeps_its_outer_call(inner
 )
 def test_no_order_is_promised_for_a_shared_call_and_its_inner_calls(was_shared, orders):
     holds = {"k": released(was_shared=was_shared)}
-    facts = facts_of(call("k", key="k"), call("i"), inner_calls={"k@1": entries(i=2)}, holds=holds)
+    facts = facts_of(call("k", key="k"), call("i"), nested_calls={"k@1": entries(i=2)}, holds=holds)
     assert [step.order for step in steps_of(rollback(k=1), facts).values()] == orders
 
 
 @pytest.mark.parametrize(
     ("outer", "facts", "expected"),
     [
-        (call("o", KEPT), {}, {"o": Obstacle(WhyNotUndone.KEPT_BY_A_PERSON)}),
-        (call("o", has_undo=False), {}, {"o": Obstacle(WhyNotUndone.NO_UNDO)}),
+        (call("o", KEPT), {}, {"o": Blocker(NotUndoneReason.KEPT_BY_OPERATOR)}),
+        (call("o", has_undo=False), {}, {"o": Blocker(NotUndoneReason.NO_UNDO)}),
         (call("o", Compensating("", 1, 2), has_undo=False), {}, {"i": None, "o": None}),
         (call("o", ASKED), {}, {"i": None}),
         (call("o", ASKED), {"continued_by": {"o@1": call("next")}}, {}),
@@ -144,7 +146,7 @@ def test_no_order_is_promised_for_a_shared_call_and_its_inner_calls(was_shared, 
 )
 def test_the_state_of_an_outer_call_decides_about_its_inner_calls(outer, facts, expected):
     assert (
-        obstacles_of(rollback(o=1), facts_of(outer, call("i"), inner_calls={"o@1": entries(i=2)}, **facts)) == expected
+        obstacles_of(rollback(o=1), facts_of(outer, call("i"), nested_calls={"o@1": entries(i=2)}, **facts)) == expected
     )
 
 
@@ -153,10 +155,10 @@ def test_the_state_of_an_outer_call_decides_about_its_inner_calls(outer, facts, 
     [
         (rollback(i=1), {}, {"i": PART_OF_K}),
         *((rollback(i=1), {"is_closed": {lineage: True}}, {"i": None}) for lineage in ("i@1", "o@1", "k@1")),
-        *((rollback(i=1)._replace(asking=[asking]), {}, {"i": None}) for asking in "ok"),
-        (rollback(i=1), {"calls": {"k": Gone.FORGOTTEN}}, {"i": FORGOTTEN}),
-        (one_call("i"), {"calls": {"k": Gone.FORGOTTEN}}, {"i": None}),
-        (rollback(i=1), {"calls": {"k": Gone.ABSENT}}, {"i": None}),
+        *((rollback(i=1)._replace(requester_ids=[asking]), {}, {"i": None}) for asking in "ok"),
+        (rollback(i=1), {"calls": {"k": MissingCall.EXPIRED}}, {"i": FORGOTTEN}),
+        (one_call("i"), {"calls": {"k": MissingCall.EXPIRED}}, {"i": None}),
+        (rollback(i=1), {"calls": {"k": MissingCall.NO_EFFECT}}, {"i": None}),
         (rollback(i=1), {"calls": {"k": call("k", outer="o")}}, {"i": None}),
         (rollback(i=1), {"calls": {"k": call("transaction/k", key="k")}}, {"i": None}),
         (rollback(i=1), {"calls": {"k": call("k", ASKED, key="k")}}, {"i": None}),
@@ -176,18 +178,26 @@ def test_a_keyed_call_keeps_the_calls_within_it_while_it_stands(scope, facts, ex
 @pytest.mark.parametrize(
     ("scope", "facts", "pending"),
     [
-        (rollback(i=1), {"calls": {"k": None}}, Pending(calls={"k": Listed("k")})),
-        (rollback(i=1), {"is_closed": {"k@1": None}}, Pending(ledgers_to_read={"k@1": None})),
-        (rollback(k=1, i=2), {"calls": {"k": None}}, Pending(calls={"k": Listed("k", "book", 1, number=1)})),
-        (rollback(i=1, k=2), {"calls": {"k": None}}, Pending(calls={"k": Listed("k", "book", 2, number=2)})),
-        (rollback()._replace(asking=["tool"]), {}, Pending(calls={"tool": Listed("tool")})),
-        (rollback(), {"last_released": None}, Pending(reads_last_released=True)),
-        (one_call("k"), {"holds": {"k": Holds()}}, Pending(override="k")),
-        (rollback(k=1), {"holds": {"k": Holds({OPENER, HOLDER})}}, Pending(releases={"k": [OPENER]})),
+        (rollback(i=1), {"calls": {"k": None}}, PendingIO(calls={"k": RollbackCandidate("k")})),
+        (rollback(i=1), {"is_closed": {"k@1": None}}, PendingIO(ledgers_to_read={"k@1": None})),
+        (
+            rollback(k=1, i=2),
+            {"calls": {"k": None}},
+            PendingIO(calls={"k": RollbackCandidate("k", "book", 1, entry_number=1)}),
+        ),
+        (
+            rollback(i=1, k=2),
+            {"calls": {"k": None}},
+            PendingIO(calls={"k": RollbackCandidate("k", "book", 2, entry_number=2)}),
+        ),
+        (rollback()._replace(requester_ids=["tool"]), {}, PendingIO(calls={"tool": RollbackCandidate("tool")})),
+        (rollback(), {"last_released": None}, PendingIO(needs_last_released=True)),
+        (one_call("k"), {"holds": {"k": Holds()}}, PendingIO(override_call_id="k")),
+        (rollback(k=1), {"holds": {"k": Holds({OPENER, HOLDER})}}, PendingIO(releases={"k": [OPENER]})),
     ],
 )
 def test_no_call_goes_before_its_facts_are_read(scope, facts, pending):
-    assert decide(scope, facts_of(call("k", key="k"), call("i", outer="k"), **facts)) == ([], pending)
+    assert build_plan(scope, facts_of(call("k", key="k"), call("i", outer="k"), **facts)) == ([], pending)
 
 
 @pytest.mark.parametrize(
@@ -196,19 +206,19 @@ def test_no_call_goes_before_its_facts_are_read(scope, facts, pending):
         (HOLDER, call("h"), False, False),
         (HOLDER, call("h"), None, False),
         (HOLDER, call("h"), True, True),
-        (HOLDER, Gone.ABSENT, False, True),
-        (HOLDER, Gone.FORGOTTEN, False, False),
-        (HOLDER, Gone.FORGOTTEN, True, True),
+        (HOLDER, MissingCall.NO_EFFECT, False, True),
+        (HOLDER, MissingCall.EXPIRED, False, False),
+        (HOLDER, MissingCall.EXPIRED, True, True),
         (Holder("h"), call("h"), True, True),
-        (Holder("h"), Gone.FORGOTTEN, True, False),
+        (Holder("h"), MissingCall.EXPIRED, True, False),
     ],
 )
 def test_any_plan_releases_a_hold_that_is_certainly_not_needed(holder, fact, is_closed, is_released):
     facts = facts_of(call("k", key="k"), calls={"h": fact}, is_closed={"h@1": is_closed}, holds={"k": Holds({holder})})
-    assert decide(rollback(k=1), facts).pending.releases == ({"k": [holder]} if is_released else {})
+    assert build_plan(rollback(k=1), facts).pending.releases == ({"k": [holder]} if is_released else {})
 
 
-@pytest.mark.parametrize(("is_closed", "obstacle"), [(False, Obstacle(WhyNotUndone.HELD, "h")), (True, None)])
+@pytest.mark.parametrize(("is_closed", "obstacle"), [(False, Blocker(NotUndoneReason.HELD, "h")), (True, None)])
 def test_a_holder_keeps_a_call_unless_its_undo_has_begun(is_closed, obstacle):
     holds = {"k": Holds({HOLDER, Holder("unread")})}
     facts = facts_of(call("k", key="k"), call("h"), is_closed={"k@1": is_closed}, holds=holds)
@@ -226,13 +236,13 @@ def test_a_holder_keeps_a_call_unless_its_undo_has_begun(is_closed, obstacle):
         (rollback(h=3), DONE, Holds({OPENER, Holder("unread")}), "h"),
         (rollback(h=3), KEPT, Holds({HOLDER}), "h"),
         (rollback(h=3), ASKED, Holds({HOLDER}), "h"),
-        (Scope(ScopeKind.INNER_CALLS, "h@1"), DONE, released(HOLDER, "h@1"), "k"),
-        (Scope(ScopeKind.INNER_CALLS, "h@1"), DONE, released(HOLDER, "other"), ""),
+        (RollbackScope(ScopeKind.NESTED_CALLS, "h@1"), DONE, released(HOLDER, "h@1"), "k"),
+        (RollbackScope(ScopeKind.NESTED_CALLS, "h@1"), DONE, released(HOLDER, "other"), ""),
     ],
 )
 def test_a_repeated_call_goes_only_with_the_plan_of_its_last_release(scope, state, holds, order):
     calls = call("a"), call("h"), call("k", state, key="k", at_ms=2)
-    facts = facts_of(*calls, inner_calls={"h@1": [repetition("a"), repetition("k")]}, holds={"k": holds})
+    facts = facts_of(*calls, nested_calls={"h@1": [repetition("a"), repetition("k")]}, holds={"k": holds})
     assert list(steps_of(scope, facts)) == list(order)
 
 
@@ -249,23 +259,23 @@ def test_a_repeated_call_goes_only_with_the_plan_of_its_last_release(scope, stat
     ],
 )
 def test_a_repeated_call_that_stays_is_reported_once(found, holds, reasons):
-    facts = facts_of(found, inner_calls={"a@1": [repetition("k")], "b@1": [repetition("k")]}, holds={"k": holds})
-    assert [left.obstacle.reason.name for left in left_to_others([], facts)] == reasons
-    assert left_to_others([step_of(found)], facts) == []
+    facts = facts_of(found, nested_calls={"a@1": [repetition("k")], "b@1": [repetition("k")]}, holds={"k": holds})
+    assert [left.blocker.reason.name for left in find_retained_shared_calls([], facts)] == reasons
+    assert find_retained_shared_calls([step_of(found)], facts) == []
 
 
 def test_replaced_calls_are_reported_once_and_newest_first():
     scope = rollback()._replace(replaced=entries(a=1, b=2, c=3))
-    steps = replaced_steps(scope, [step_of(call("a")), UndoStep(Listed("b"), None, FORGOTTEN)])
-    assert [(step.listed.call_id, step.obstacle) for step in steps] == [("c", FORGOTTEN), ("a", FORGOTTEN)]
+    steps = build_replaced_steps(scope, [step_of(call("a")), UndoStep(RollbackCandidate("b"), None, FORGOTTEN)])
+    assert [(step.listed.call_id, step.blocker) for step in steps] == [("c", FORGOTTEN), ("a", FORGOTTEN)]
 
 
-OUTER_CALL = OuterCall(CallRef("o", 1), "o@1", is_continued=False)
+OUTER_CALL = RollbackParent(CallRef("o", 1), "o@1", is_resumed=False)
 CLAIM = ClaimPosition(None)
 
 
 def step_of(found, within=None, obstacle=None):
-    return UndoStep(Listed(found.call.call_id), found, obstacle, within)
+    return UndoStep(RollbackCandidate(found.call.call_id), found, obstacle, within)
 
 
 @pytest.mark.parametrize(
@@ -280,8 +290,8 @@ def step_of(found, within=None, obstacle=None):
     ],
 )
 def test_only_shared_calls_and_claims_before_a_question_can_be_older_than_their_outer_call(is_continued, steps, older):
-    outer = OUTER_CALL._replace(is_continued=is_continued)
-    assert [found.call.call_id for found in possibly_older(outer, steps)] == list(older)
+    outer = OUTER_CALL._replace(is_resumed=is_continued)
+    assert [found.call.call_id for found in find_possibly_older_calls(outer, steps)] == list(older)
 
 
 @pytest.mark.parametrize(
@@ -295,4 +305,4 @@ def test_only_shared_calls_and_claims_before_a_question_can_be_older_than_their_
 )
 def test_the_shortest_wait_for_an_older_call_also_limits_the_calls_around_it(claims, limits_s):
     steps = [step_of(call("inner"), "shared@1"), step_of(call("shared"))]
-    assert wait_limits_s(OUTER_CALL, steps, ["held"], claims) == limits_s
+    assert compute_wait_limits_s(OUTER_CALL, steps, ["held"], claims) == limits_s

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls import UnknownConversationError
-from epochfence.calls.call_log import Numbered
-from epochfence.calls.rollback.reused_ids import opening_among
-from epochfence.calls.rollback.rollbacks import RollbackRange, first_entries, of_conversation
+from epochfence.calls.call_log import LedgerRecord
+from epochfence.calls.rollback.reused_ids import find_opening_record
+from epochfence.calls.rollback.rollbacks import RollbackRange, find_first_requests, to_listed_call
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack, CallWaits, RollbackBegun, TurnMark
 from epochfence.protocol.conventions.relations import CONVERSATION
@@ -44,25 +44,25 @@ def test_another_replica_reads_the_whole_range():
     ],
 )
 def test_an_entry_covers_only_a_call_that_its_conversation_has_opened(call_id, tool, labels, belongs):
-    listed = of_conversation(Numbered(1, 0, request(call_id)), "trip")
-    assert listed.belongs(SimpleNamespace(call_id=call_id, tool=tool, labels=labels)) is belongs
+    listed = to_listed_call(LedgerRecord(1, 0, request(call_id)), "trip")
+    assert listed.is_owned(SimpleNamespace(call_id=call_id, tool=tool, labels=labels)) is belongs
 
 
 def test_a_repeated_call_is_placed_by_the_entry_of_its_opening():
-    entries = [Numbered(number, number * 100, request("a")) for number in (1, 2, 3)]
-    assert first_entries([Numbered(0, 0, request("a", "other/")), *entries], "") == entries[:1]
-    assert opening_among(entries, 210, remembered_ms=100) == (entries[1], True)
+    entries = [LedgerRecord(number, number * 100, request("a")) for number in (1, 2, 3)]
+    assert find_first_requests([LedgerRecord(0, 0, request("a", "other/")), *entries], "") == entries[:1]
+    assert find_opening_record(entries, 210, retention_ms=100) == (entries[1], True)
 
 
 @scenario
 async def test_a_kept_call_keeps_its_reruns_and_all_their_inner_calls(fleet):
     replica = await fleet.replica()
-    kept = request("a"), request("rerun", first_run="a"), request("i", outer="rerun"), request("j", outer="i")
+    kept = request("a"), request("rerun", first_run="a"), request("i", parent_id="rerun"), request("j", parent_id="i")
     rollbacks = await enter(replica, *kept, request("b"), request("foreign", "other/"), request("c"))
-    chosen = await rollbacks.choose("trip", "a")
+    chosen = await rollbacks.select("trip", "a")
     await enter(replica, request("later"), CallTakenBack("c", "book", ""))
-    scope = await rollbacks.scope_of(chosen)
-    assert [(listed.call_id, listed.may_have_an_undo) for listed in scope.listed] == [("b", False), ("c", True)]
+    scope = await rollbacks.load_scope(chosen)
+    assert [(listed.call_id, listed.may_have_undo_call) for listed in scope.listed] == [("b", False), ("c", True)]
 
 
 @scenario
@@ -80,7 +80,7 @@ async def test_the_conversation_of_another_agent_is_unknown(fleet):
 async def test_the_notes_of_a_rollback_count_until_one_of_its_calls_is_repeated(fleet, between, earlier):
     first, *later = (RollbackBegun(call_id, "") for call_id in ("first", "second", "own"))
     rollbacks = await enter(await fleet.replica(), request("a"), first, *map(request, between), *later)
-    assert (await rollbacks.scope_of(await rollbacks.choose("trip", None), "own")).earlier_rollbacks == earlier
+    assert (await rollbacks.load_scope(await rollbacks.select("trip", None), "own")).earlier_rollbacks == earlier
 
 
 @pytest.mark.parametrize(
@@ -102,18 +102,18 @@ async def test_an_open_rollback_is_joined_only_if_it_does_all_that_is_asked(
     await replica.book("a")
     fleet.undo.replies = [HANGS]
     rollbacks = replica.calls._rollbacks
-    chosen = await rollbacks.choose("trip", None)
+    chosen = await rollbacks.select("trip", None)
     begun = await rollbacks.open(chosen, "rollback/1", supersedes=first_supersedes)
     await enter(replica, *between)
-    assert await rollbacks.open_one_like(chosen, supersedes=supersedes) == (begun if joins else None)
-    assert await rollbacks.open_one_like(replace(chosen, asking=("tool",))) is None
+    assert await rollbacks.find_matching_rollback(chosen, supersedes=supersedes) == (begun if joins else None)
+    assert await rollbacks.find_matching_rollback(replace(chosen, asking=("tool",))) is None
 
 
 @scenario
 async def test_a_call_between_the_choice_and_the_rollback_is_undone_too(fleet):
     replica = await fleet.replica()
     await replica.book("a")
-    chosen = await replica.calls._rollbacks.choose("trip", None)
+    chosen = await replica.calls._rollbacks.select("trip", None)
     await replica.book("b")
     await replica.calls._rollbacks.run(chosen)
     assert fleet.released == ["b", "a"]

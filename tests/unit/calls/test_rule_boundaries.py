@@ -7,15 +7,15 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls import Key, Tool
-from epochfence.calls.call_log import Numbered
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.lease import lease_ms
-from epochfence.calls.finishing.opened_call import pause_ms
-from epochfence.calls.finishing.rules import Doubt, FinishOptions, NextAction
-from epochfence.calls.labels import require_fit
-from epochfence.calls.rollback.reused_ids import opening_among
+from epochfence.calls.finishing.lease import lease_duration_ms
+from epochfence.calls.finishing.opened_call import compute_backoff_ms
+from epochfence.calls.finishing.rules import FinishingAction, FinishingInputs, FinishOptions
+from epochfence.calls.labels import validate_labels
+from epochfence.calls.rollback.reused_ids import find_opening_record
 from epochfence.calls.undoing import rules as undo_rules
-from epochfence.calls.undoing.rules import LeaseState, Stage
+from epochfence.calls.undoing.rules import LeaseState, UndoStage
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.protocol.conventions.relations import CONVERSATION
@@ -50,14 +50,17 @@ LOOKUP = PLAIN._replace(has_lookup=True)
     ],
 )
 def test_the_step_for_a_doubt_changes_at_its_limit(options, tries, facts, limit_ms, actions):
-    steps = [rules.next_step(options, Doubt(tries, now_ms, **facts)) for now_ms in (limit_ms - 1, limit_ms)]
-    assert [step.action for step in steps] == [NextAction[name] for name in actions.split()]
-    assert steps[0].until_ms == (limit_ms if steps[0].action is NextAction.WAIT else None)
+    steps = [rules.next_step(options, FinishingInputs(tries, now_ms, **facts)) for now_ms in (limit_ms - 1, limit_ms)]
+    assert [step.action for step in steps] == [FinishingAction[name] for name in actions.split()]
+    assert steps[0].until_ms == (limit_ms if steps[0].action is FinishingAction.WAIT else None)
 
 
 def test_an_empty_lookup_counts_only_from_the_last_moment_at_which_a_request_can_land():
-    doubts = [Doubt(Tries(lands_until_ms=100), 200, found_nothing_ms=at_ms) for at_ms in (99, 100)]
-    assert [rules.next_step(LOOKUP, doubt).action for doubt in doubts] == [NextAction.LOOK, NextAction.CLOSE]
+    doubts = [FinishingInputs(Tries(lands_until_ms=100), 200, last_empty_lookup_ms=at_ms) for at_ms in (99, 100)]
+    assert [rules.next_step(LOOKUP, doubt).action for doubt in doubts] == [
+        FinishingAction.LOOKUP,
+        FinishingAction.CLOSE,
+    ]
 
 
 def test_a_takeover_needs_an_open_call_that_is_younger_than_23_hours():
@@ -68,38 +71,43 @@ def test_a_takeover_needs_an_open_call_that_is_younger_than_23_hours():
 
 def test_an_older_attempt_shortens_no_time_and_ends_nothing():
     tries = Tries(2, runs_until_ms=100, lands_until_ms=100, retry_after_ms=100)
-    assert rules.renew_lease(tries, 99) == rules.expect_request(tries, 99) == rules.end_try(tries, 1, 99, 99) == tries
-    assert rules.refuse(tries, 1) == rules.drop(tries, 1) == tries
-    assert rules.begin_try(tries, 200, settle_ms=5) == Tries(3, 200, 105)
+    assert (
+        rules.renew_lease(tries, 99)
+        == rules.extend_landing_time(tries, 99)
+        == rules.end_attempt(tries, 1, 99, 99)
+        == tries
+    )
+    assert rules.mark_refused(tries, 1) == rules.mark_dropped(tries, 1) == tries
+    assert rules.start_attempt(tries, 200, settle_ms=5) == Tries(3, 200, 105)
 
 
 @pytest.mark.parametrize("ending", Ending)
 def test_no_attempt_changes_an_ended_call(ending):
     tries = Tries(ending=ending)
-    assert rules.begin_try(tries, 1, 1) == rules.renew_lease(tries, 1) == tries
-    assert rules.expect_request(tries, 1) == rules.end_try(tries, 1, 1) == tries
+    assert rules.start_attempt(tries, 1, 1) == rules.renew_lease(tries, 1) == tries
+    assert rules.extend_landing_time(tries, 1) == rules.end_attempt(tries, 1, 1) == tries
 
 
 def test_leases_and_pauses_have_bounds():
-    assert [lease_ms(ms, finishes=True) for ms in (1_999, 2_001)] == [2_000, 2_001]
-    assert [lease_ms(ms, finishes=False) for ms in (396, 404, 15_996, 16_004)] == [100, 101, 3_999, 4_000]
+    assert [lease_duration_ms(ms, finishes=True) for ms in (1_999, 2_001)] == [2_000, 2_001]
+    assert [lease_duration_ms(ms, finishes=False) for ms in (396, 404, 15_996, 16_004)] == [100, 101, 3_999, 4_000]
     tools = [Tool("book", None, ms - 500, 500) for ms in (990, 1_010, 49_990, 50_010)]
-    assert [pause_ms(tool, 99) for tool in tools] == [100, 101, 4_999, 5_000]
-    assert [rules.held_for_retry_ms(options, 7) for options in (IDEMPOTENT, PLAIN, LOOKUP)] == [2_007, 0, 0]
+    assert [compute_backoff_ms(tool, 99) for tool in tools] == [100, 101, 4_999, 5_000]
+    assert [rules.reserved_until_ms(options, 7) for options in (IDEMPOTENT, PLAIN, LOOKUP)] == [2_007, 0, 0]
 
 
-@pytest.mark.parametrize(("key", "stage"), [("first", Stage.LAST), ("of a late answer", Stage.AT_ONCE)])
+@pytest.mark.parametrize(("key", "stage"), [("first", UndoStage.FINAL), ("of a late answer", UndoStage.IMMEDIATE)])
 def test_the_lease_of_an_undo_ends_at_its_time_and_passes_its_doubt_on(key, stage):
-    newest = UndoLeaseEntry("first", Stage.AT_ONCE, doubt_until_ms=7, runs_until_ms=100)
-    states = [undo_rules.lease_state(newest, key, stage, now_ms) for now_ms in (99, 100)]
+    newest = UndoLeaseEntry("first", UndoStage.IMMEDIATE, doubt_until_ms=7, runs_until_ms=100)
+    states = [undo_rules.evaluate_lease(newest, key, stage, now_ms) for now_ms in (99, 100)]
     assert [(state, entry.doubt_until_ms) for state, entry in states] == [(LeaseState.TAKEN, 7), (LeaseState.FREE, 7)]
 
 
 def test_the_report_of_a_failed_undo_is_awaited_for_ten_seconds():
     failed = UndoLeaseEntry(failed_try=5, failed_ms=100)
-    assert undo_rules.awaits_report(failed, 5, 10_099)
-    assert not undo_rules.awaits_report(failed, 5, 10_100)
-    assert not undo_rules.awaits_report(failed, 6, 100)
+    assert undo_rules.is_failure_report_pending(failed, 5, 10_099)
+    assert not undo_rules.is_failure_report_pending(failed, 5, 10_100)
+    assert not undo_rules.is_failure_report_pending(failed, 6, 100)
 
 
 @pytest.mark.parametrize(
@@ -121,8 +129,8 @@ def test_the_backoff_of_an_undo_is_capped(is_escalated, timeout_ms, failing_ms, 
     ("second_ms", "opened_ms", "is_reused"), [(100, None, False), (101, None, True), (50, 50, False), (51, 51, True)]
 )
 def test_an_id_counts_as_reused_only_if_its_call_could_be_forgotten(second_ms, opened_ms, is_reused):
-    requests = [Numbered(1, 0, None), Numbered(2, second_ms, None)]
-    assert opening_among(requests, opened_ms, remembered_ms=100) == (requests[is_reused], is_reused)
+    requests = [LedgerRecord(1, 0, None), LedgerRecord(2, second_ms, None)]
+    assert find_opening_record(requests, opened_ms, retention_ms=100) == (requests[is_reused], is_reused)
 
 
 @pytest.mark.parametrize(
@@ -158,9 +166,9 @@ def test_the_watchdog_allows_for_a_long_settle_and_for_the_last_attempt():
     ],
 )
 def test_the_limits_of_a_label(allowed, refused):
-    require_fit(allowed, "book")
+    validate_labels(allowed, "book")
     with pytest.raises(UsageError):
-        require_fit(refused, "book")
+        validate_labels(refused, "book")
 
 
 @pytest.mark.parametrize(("in_doubt", "names"), [("undo", "12345678"), ("finish", "1234567")])

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from epochfence.calls import OuterCallEndedError, Tool
-from epochfence.calls.identity import again_id
+from epochfence.calls.identity import build_run_id
 from epochfence.calls.inner_calls import is_caused_by
-from epochfence.calls.run_state import Phase, Run, RunEvent
+from epochfence.calls.run_state import Run, RunEvent, RunPhase
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Cancelled, Committed
 from tests.support.logs.scripted_calls import FAILS, REFUSES, Reply, about, now, scenario
@@ -15,7 +15,7 @@ from tests.support.logs.scripted_calls import FAILS, REFUSES, Reply, about, now,
 
 def open_run(outer=None, record=lambda _: None, **options):
     run = Run(Tool("book", None, 10_000, **options), "a", outer, record)
-    run.opened(1, None)
+    run.mark_opened(1, None)
     return run
 
 
@@ -52,7 +52,7 @@ async def test_a_run_stays_given_up_whatever_its_tool_does(fleet, events, phase)
     run = open_run()
     for event in events.split():
         run.apply(RunEvent[event])
-    assert (run.phase, run.is_late) == (Phase[phase], "GIVEN_UP" in events)
+    assert (run.phase, run.is_late) == (RunPhase[phase], "GIVEN_UP" in events)
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ async def test_only_a_finishing_run_goes_on_after_its_deadline(fleet, in_doubt, 
     await asyncio.sleep(seconds)
     if flag:
         setattr(run, flag, True)
-    assert run.is_unwanted == is_unwanted
+    assert run.is_obsolete == is_unwanted
     run.pause()
     assert run.paused_s == about(paused_s)
 
@@ -142,7 +142,7 @@ async def test_the_run_after_a_refusal_has_inner_calls_of_its_own(fleet):
     replica, owners = await fleet.replica(), []
     for _ in range(3):
         await replica.book("a", execute=execute)
-    assert owners == [("a", False), ("a", False), (again_id("a", 2), True)]
+    assert owners == [("a", False), ("a", False), (build_run_id("a", 2), True)]
 
 
 @pytest.mark.parametrize(("row", "options", "waits_s"), [("row", {}, 15), ("other", {}, 0), ("row", {"undo": None}, 0)])

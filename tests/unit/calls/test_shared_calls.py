@@ -75,7 +75,9 @@ async def test_a_keyed_tool_that_stays_for_another_transaction_keeps_its_inner_c
     report = await fence.rollback("trip")
     assert ({left.tool for left in report.not_undone}, shop.changed) == ({"add", "around"}, {"a": 1})
     log = CallLog(await shop.stack.enter_async_context(shop.cluster.connect()), "reader", 30_000)
-    assert not [one for one in await log.entries(await log.head("conversation/trip")) if "taken_back" in one.fields]
+    assert not [
+        one for one in await log.read_records(await log.fetch_head("conversation/trip")) if "taken_back" in one.fields
+    ]
     assert ((await fence.rollback("other")).not_undone, shop.changed) == ([], {})
     assert ((await fence.rollback("trip")).not_undone, shop.undone) == ([], ["a"])
 
@@ -350,7 +352,7 @@ async def test_a_repetition_finishes_an_undo_by_id_whose_process_has_died_after_
     fence, add = await shop.replica(key=by_row)
     await shop.ask(fence, add, "a")
     with monkeypatch.context() as patch:
-        patch.setattr(RollbackExecutor, "_take_back", lambda *_: give_up())
+        patch.setattr(RollbackExecutor, "_execute_step", lambda *_: give_up())
         with pytest.raises(LookupError):
             await fence.undo(shop.ids[0])
     assert (await add("a"), shop.undone, shop.started) == (1, ["a"], ["a", "a"])

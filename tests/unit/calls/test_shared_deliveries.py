@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from epochfence.calls.finishing.client_retries import Fate
-from epochfence.calls.finishing.deliveries import Deliveries, Delivery
+from epochfence.calls.finishing.client_retries import EffectStatus
+from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, about, now, scenario
 
 
@@ -17,7 +17,7 @@ def delivery_of(call_id, digest="equal", account="ada", **fields):
 
 @asynccontextmanager
 async def two_views(replica):
-    first, second = Deliveries(), Deliveries()
+    first, second = DeliveryTracker(), DeliveryTracker()
     async with first.connected(replica.calls.log, ""), second.connected(replica.calls.log, ""):
         yield first, second
 
@@ -37,14 +37,14 @@ async def test_a_pending_call_arrives_with_its_age_its_newest_fields_and_its_ref
         await second.refresh()
     read = second.pending["a"]
     assert (read.age_s, read.has_write_after, read.refused_for, read.timeout_ms) == (about(3), True, ["bo"], 10_000)
-    assert (read.fate, read.arguments, read.payload) == (Fate.FAILED, b"a", b"sold out")
+    assert (read.status, read.arguments, read.payload) == (EffectStatus.FAILED, b"a", b"sold out")
 
 
 @pytest.mark.parametrize(("has_left", "pending"), [(False, ["a"]), (True, [])])
 @scenario
 async def test_another_replica_does_not_speak_for_a_connected_client(fleet, has_left, pending):
     async with two_views(await fleet.replica()) as (first, second):
-        await first.mark_pending(delivery_of("a", client=lambda: SimpleNamespace(has_left=has_left)))
+        await first.mark_pending(delivery_of("a", client=lambda: SimpleNamespace(is_disconnected=has_left)))
         await second.refresh()
         second.mark_received(second.pending["a"])
         await asyncio.sleep(1)
@@ -68,7 +68,7 @@ async def test_only_a_different_call_of_the_same_account_is_a_write_between(flee
 @scenario
 async def test_a_doubt_that_its_client_has_read_is_not_adopted(fleet):
     async with two_views(await fleet.replica()) as (first, second):
-        await first.record_request(delivery := delivery_of("a", fate=Fate.UNKNOWN))
+        await first.record_request(delivery := delivery_of("a", status=EffectStatus.UNKNOWN))
         first.mark_received(delivery)
         await asyncio.sleep(1)
         await second.adopt("a")
@@ -86,7 +86,7 @@ async def test_the_search_for_a_running_call_passes_only_calls_without_an_effect
             if fleet.tool.replies[0] is not None:
                 await replica.start(call_id)
         await second.record_request(own := delivery_of("own"))
-        other = await second.find_open_elsewhere(own)
+        other = await second.find_running_duplicate(own)
         assert (other and other.call_id, second.pending) == (found, {})
 
 
@@ -100,11 +100,11 @@ async def test_of_two_equal_calls_only_the_later_waits_for_the_other(fleet):
             await view.record_request(delivery)
             await replica.start(delivery.call_id)
         await first.refresh()
-        assert await first.find_open_elsewhere(early) is None
-        assert await second.find_open_elsewhere(delivery_of("c", "other", number=3)) is None
-        other = await second.find_open_elsewhere(late)
+        assert await first.find_running_duplicate(early) is None
+        assert await second.find_running_duplicate(delivery_of("c", "other", entry_number=3)) is None
+        other = await second.find_running_duplicate(late)
         await asyncio.sleep(4)
-        assert (other.call_id, other.fate) == ("a", Fate.SUCCEEDED)
+        assert (other.call_id, other.status) == ("a", EffectStatus.SUCCEEDED)
 
 
 @pytest.mark.parametrize(("options", "unknown_at"), [({}, 1), ({"idempotent": True, "max_attempts": 1}, 15)])
@@ -114,11 +114,11 @@ async def test_a_failed_attempt_counts_as_running_while_it_can_be_finished(fleet
     fleet.tool.replies = [FAILS]
     await replica.start("a")
     async with two_views(replica) as (first, _):
-        first.follow(delivery)
-        await delivery.ended
+        first.watch(delivery)
+        await delivery.outcome_ready
         assert now() == about(unknown_at)
         await asyncio.sleep(20)
-    assert (delivery.fate, first.pending) == (Fate.FAILED, {})
+    assert (delivery.status, first.pending) == (EffectStatus.FAILED, {})
 
 
 @scenario(retention_ms=60_000)

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from epochfence.calls import Key, used_keys
-from epochfence.calls.call_log import ref_of
-from epochfence.calls.identity import again_id, raise_newest_run
-from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, differing_keys
-from epochfence.calls.labels import is_of_agent
-from epochfence.calls.open_calls import target_of
+from epochfence.calls.call_log import to_call_ref
+from epochfence.calls.identity import advance_newest_run, build_run_id
+from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_differing_keys
+from epochfence.calls.labels import belongs_to_agent
+from epochfence.calls.open_calls import compute_target
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import (
     Committed,
@@ -43,10 +43,10 @@ FIRST, SECOND, THIRD = (CallRef("a", number) for number in (1, 2, 3))
 async def test_a_refusal_holds_up_to_its_epoch_and_only_a_later_one_replaces_it(fleet):
     log = (await fleet.replica()).calls.log
     for epoch, reason in [(2, "old"), (3, "new"), (3, "again"), (2, "stale")]:
-        await log.record_refusal(FIRST, epoch, reason)
-    assert [await log.refusal(Escalated(*FIRST, epoch)) for epoch in (2, 3, 4)] == ["new", "new", None]
+        await log.record_undo_refusal(FIRST, epoch, reason)
+    assert [await log.fetch_undo_refusal(Escalated(*FIRST, epoch)) for epoch in (2, 3, 4)] == ["new", "new", None]
     await log.ledger(ledgers.undos(FIRST)).append(UndoLeaseEntry(refused="of an older release"))
-    assert await log.refusal(Escalated(*FIRST, 9)) == "of an older release"
+    assert await log.fetch_undo_refusal(Escalated(*FIRST, 9)) == "of an older release"
 
 
 @scenario
@@ -54,11 +54,13 @@ async def test_a_refusal_keeps_the_lease_that_overtakes_it(fleet):
     replica = await fleet.replica()
     leases = replica.calls.log.ledger(ledgers.undos(FIRST))
     replica.delay(to_ledger(ledgers.undos(FIRST).name), 2)
-    refusing = asyncio.create_task(replica.calls.log.record_refusal(FIRST, 2, "shipped"))
+    refusing = asyncio.create_task(replica.calls.log.record_undo_refusal(FIRST, 2, "shipped"))
     await asyncio.sleep(1)
     await leases.append(UndoLeaseEntry("key", runs_until_ms=7))
     await refusing
-    assert await leases.read_newest() == UndoLeaseEntry("key", runs_until_ms=7, refused="shipped", refused_epoch=2)
+    assert await leases.fetch_newest_entry() == UndoLeaseEntry(
+        "key", runs_until_ms=7, refused="shipped", refused_epoch=2
+    )
 
 
 @pytest.mark.parametrize("refused", [FIRST, SECOND])
@@ -80,19 +82,19 @@ async def test_only_the_call_that_has_used_a_key_withdraws_that_use(fleet, refus
 async def test_refusals_pass_on_only_the_key_of_an_expired_call(fleet, refused, key):
     log = (await fleet.replica()).calls.log
     await used_keys.record_start(log, FIRST)
-    await used_keys.pass_on(log, refused, "b")
-    await used_keys.pass_on(log, CallRef("b", 5), "c")
-    assert [await used_keys.inherited_key(log, call_id) for call_id in "bc"] == [key, key]
+    await used_keys.forward_idempotency_key(log, refused, "b")
+    await used_keys.forward_idempotency_key(log, CallRef("b", 5), "c")
+    assert [await used_keys.fetch_inherited_key(log, call_id) for call_id in "bc"] == [key, key]
 
 
 @scenario
 async def test_a_key_that_has_moved_on_inherits_nothing_from_its_first_run(fleet):
     replica = await fleet.replica()
     await used_keys.record_start(replica.calls.log, CallRef("a", 10_000))
-    await raise_newest_run(replica.calls.log, "a", 1)
+    await advance_newest_run(replica.calls.log, "a", 1)
     outcome = await replica.book("a", identity=Key("a"))
-    opening = await replica.calls.log.tool_call(*ref_of(outcome))
-    assert (opening.idempotency_key, opening.labels[KEY], opening.labels[KEY_RUN]) == (again_id("a", 1), "a", "1")
+    opening = await replica.calls.log.fetch_tool_call(*to_call_ref(outcome))
+    assert (opening.idempotency_key, opening.labels[KEY], opening.labels[KEY_RUN]) == (build_run_id("a", 1), "a", "1")
 
 
 @scenario
@@ -113,11 +115,11 @@ async def test_a_takeover_records_the_use_of_a_key_for_its_dead_opener(fleet):
 def test_the_memory_of_the_log_is_trusted_only_after_it_has_named_its_retention(retention_ms, remembered_ms, forgets):
     async def check(fleet):
         log = (await fleet.replica()).calls.log
-        assert not log.is_surely_remembered(log.now_ms())
-        await log.head("any")
+        assert not log.is_within_retention(log.now_ms())
+        await log.fetch_head("any")
         oldest_ms = log.now_ms() - remembered_ms
-        assert [log.is_surely_remembered(at_ms) for at_ms in (None, oldest_ms, oldest_ms + 1)] == [False, False, True]
-        assert (log.is_expected_to_forget, log.keep_for_open_work_ms > 0) == (forgets, forgets)
+        assert [log.is_within_retention(at_ms) for at_ms in (None, oldest_ms, oldest_ms + 1)] == [False, False, True]
+        assert (log.is_expiry_expected, log.open_call_keep_ms > 0) == (forgets, forgets)
 
     play(check, retention_ms=retention_ms)
 
@@ -130,18 +132,18 @@ async def test_a_conversation_is_kept_although_the_log_was_not_expected_to_forge
     ledger = replica.calls.log.ledger(conversation)
     await ledger.append(TurnMark("a", ""))
     await asyncio.sleep(conversation.rests_ms / 1000)
-    await replica.calls.log.state("other")
-    assert await ledger.read_newest() == TurnMark("a", "")
+    await replica.calls.log.fetch_state("other")
+    assert await ledger.fetch_newest_entry() == TurnMark("a", "")
 
 
 @scenario(retention_ms=60_000)
 async def test_each_use_of_a_key_renews_the_number_of_its_newest_run(fleet):
     log = (await fleet.replica()).calls.log
-    await raise_newest_run(log, "a", 2)
+    await advance_newest_run(log, "a", 2)
     for _ in range(2):
         await asyncio.sleep(399 * 24 * 3600)
-        await log.state("other")
-        assert await raise_newest_run(log, "a", 1) == 2
+        await log.fetch_state("other")
+        assert await advance_newest_run(log, "a", 1) == 2
 
 
 @scenario
@@ -155,8 +157,8 @@ async def test_the_inner_call_of_a_continued_run_names_the_run_that_has_asked(fl
     await replica.book("a")
     await replica.book("a", execute=execute)
     ledger = replica.calls.log.ledger(ledgers.conversation("trip"))
-    assert [one.entry for one in await ledger.entries(await ledger.head(), 2)] == [
-        CallRequested(again_id("a", 1), "book", "", first_run="a"),
+    assert [one.entry for one in await ledger.read_records(await ledger.fetch_head(), 2)] == [
+        CallRequested(build_run_id("a", 1), "book", "", first_run="a"),
         CallRequested("inner", "book", "", "a", note={"inside": 1}),
         CallAwaited("inner", "book", "", "a", {"inside": 1}, expects_undo=True),
     ]
@@ -170,8 +172,8 @@ async def test_a_call_that_follows_an_undo_is_entered_for_later_undos(fleet, key
     fleet.tool.replies = [FAILS]
     await replica.book("a", identity=Key("a"))
     outcome = await replica.book("a", identity=Key("a" if keyed else "b"))
-    ledger = replica.calls.log.ledger(ledgers.equal(*target_of(replica.tool, b"a")))
-    assert await ledger.read_newest() == ledgers.EqualCall(outcome.call_id)
+    ledger = replica.calls.log.ledger(ledgers.equal(*compute_target(replica.tool, b"a")))
+    assert await ledger.fetch_newest_entry() == ledgers.EqualCall(outcome.call_id)
 
 
 @pytest.mark.parametrize(
@@ -188,12 +190,12 @@ def test_a_conflict_names_the_state_of_the_earlier_call(earlier, is_rolled_back,
 
 
 def test_a_value_that_either_call_lacks_differs_unless_it_is_null():
-    assert differing_keys({"b": 0, "c": None, "d": 1}, {"a": 1, "d": 1}) == ["a", "b"]
+    assert find_differing_keys({"b": 0, "c": None, "d": 1}, {"a": 1, "d": 1}) == ["a", "b"]
 
 
 @pytest.mark.parametrize("agent", ["", "shop/", "bank/"])
 def test_a_tool_belongs_to_one_agent(agent):
-    assert [tool for tool in ("book", "shop/book", "bank/book") if is_of_agent(tool, agent)] == [agent + "book"]
+    assert [tool for tool in ("book", "shop/book", "bank/book") if belongs_to_agent(tool, agent)] == [agent + "book"]
 
 
 @scenario
@@ -202,6 +204,6 @@ async def test_the_next_start_reads_from_the_oldest_unfinished_call(fleet):
     fleet.tool.replies = [Reply(), HANGS, HANGS]
     for seat in "abc":
         await replica.start(seat)
-    _, offset = replica.calls.unfinished.calls["b"].place
-    held = [replica.calls.recovery.held(positions) for positions in ({}, {0: 0}, {0: 999, 1: 5})]
+    _, offset = replica.calls.unfinished.calls["b"].first_position
+    held = [replica.calls.recovery.hold_back_positions(positions) for positions in ({}, {0: 0}, {0: 999, 1: 5})]
     assert held == [{0: offset}, {0: 0}, {0: offset, 1: 5}]

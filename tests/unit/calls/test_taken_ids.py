@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from epochfence.calls import Identity, Key
-from epochfence.calls.identity import raise_newest_run
+from epochfence.calls.identity import advance_newest_run
 from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.clients.outcomes import (
@@ -73,9 +73,9 @@ async def test_a_cancelled_legacy_id_is_not_taken_for_the_key(fleet):
 async def test_the_higher_run_of_a_key_wins_a_race(fleet, slow_run, quick_run):
     replica = await fleet.replica()
     replica.delay(to_ledger("key/"), 2)
-    slow = asyncio.create_task(raise_newest_run(replica.calls.log, "a", slow_run))
+    slow = asyncio.create_task(advance_newest_run(replica.calls.log, "a", slow_run))
     await asyncio.sleep(1)
-    await raise_newest_run(replica.calls.log, "a", quick_run)
+    await advance_newest_run(replica.calls.log, "a", quick_run)
     assert await slow == 2
     outcome = await replica.book("a", identity=Key("a"))
     assert (outcome.call_id, fleet.seats) == (Key("a").run_id(2), ["a"])

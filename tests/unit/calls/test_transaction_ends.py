@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from epochfence.agents import NotDone
-from epochfence.calls.call_log import kind_of
-from epochfence.calls.transactions import InnerCall
+from epochfence.calls.call_log import parse_call_kind
+from epochfence.calls.transactions import NestedCall
 from epochfence.clients.outcomes import (
     Committed,
     Compensated,
@@ -24,7 +24,7 @@ async def begin(replica, name="trip", conversation="trip", outer=None, **place):
 
 def start(replica, transaction, seat):
     started = replica.calls.start(replica.request(seat, outer=transaction.outer))
-    call = InnerCall("book", started.task, lambda: replica.calls.take_back(started))
+    call = NestedCall("book", started.task, lambda: replica.calls.take_back(started))
     transaction.add(call)
     return call
 
@@ -37,7 +37,7 @@ async def test_each_part_of_its_place_tells_a_transaction_apart(fleet, name):
     for is_repeated in (False, True):
         for place in ({}, {"conversation": "other"}, {"step": "1"}, {"occurrence": 1}, {"outer": around.outer}):
             transaction = await begin(replica, name, **place)
-            assert (transaction.is_repeated, kind_of(transaction.outer.call_id)) == (is_repeated, "transaction")
+            assert (transaction.is_repeated, parse_call_kind(transaction.outer.call_id)) == (is_repeated, "transaction")
             await transaction.end(None)
     assert (replica.calls.running(), fleet.count_lines("the log forgets a key")) == ([], 0)
     await around.end(None)

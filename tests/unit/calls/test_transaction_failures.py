@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from epochfence.calls.transactions import InnerCall
+from epochfence.calls.transactions import NestedCall
 from epochfence.clients.outcomes import Committed, Compensating
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import ToolCall
@@ -23,7 +23,7 @@ async def begin_with_abandoned_call(replica):
     transaction = replica.calls.transaction("trip", 60_000)
     await transaction.begin("trip", None)
     started = replica.calls.start(replica.request("a", outer=transaction.outer))
-    inner = InnerCall("book", started.task, partial(replica.calls.take_back, started))
+    inner = NestedCall("book", started.task, partial(replica.calls.take_back, started))
     transaction.add(inner)
     await started.task
     transaction.abandon(inner, may_be_repeated=True)

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.calls.call_log import Numbered
-from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError, read_valid_entries
-from epochfence.calls.turn_order import TurnOrder, checked_id
+from epochfence.calls.call_log import LedgerRecord
+from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError, read_valid_records
+from epochfence.calls.turn_order import TurnOrder, validate_turn_id
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallTakenBack, RollbackBegun, TurnMark
@@ -23,7 +23,7 @@ def call(call_id="x", **note):
 
 
 def order_of(entries):
-    return TurnOrder([Numbered(number, 0, entry) for number, entry in enumerate(entries, 1)], "")
+    return TurnOrder([LedgerRecord(number, 0, entry) for number, entry in enumerate(entries, 1)], "")
 
 
 def of_other_agent(entry):
@@ -63,14 +63,14 @@ REQUESTS_AFTER_A = {
 @pytest.mark.parametrize("case", REQUESTS_AFTER_A)
 def test_the_requests_after_a_turn(case):
     entries, numbers = REQUESTS_AFTER_A[case]
-    assert order_of(entries).requests_after("a") == numbers
+    assert order_of(entries).find_requests_after("a") == numbers
 
 
 @pytest.mark.parametrize(
     ("entries", "numbers"), [([call()], None), ([call(), A, call(), A], {3}), ([A, END_OF_A, BY_MODEL, B], {3})]
 )
 def test_the_requests_of_all_turns_begin_with_the_first_turn(entries, numbers):
-    assert order_of(entries).requests_after(None) == numbers
+    assert order_of(entries).find_requests_after(None) == numbers
 
 
 @pytest.mark.parametrize(
@@ -89,9 +89,9 @@ def test_ids_are_complete_unless_a_model_has_called_before_them(entries, has_ids
 
 @pytest.mark.parametrize("unfit", [True, "", 1.0, None])
 def test_zero_is_a_turn_id_unlike(unfit):
-    assert checked_id("turn", 0) == "0"
+    assert validate_turn_id("turn", 0) == "0"
     with pytest.raises(UsageError):
-        checked_id("turn", unfit)
+        validate_turn_id("turn", unfit)
 
 
 @pytest.mark.parametrize("after", range(7))
@@ -101,7 +101,7 @@ async def test_a_superseded_request_is_dropped_wherever_the_reading_begins(fleet
     old, new = call(run="old"), call(run="new")
     for entry in (turn("a", run="old"), old, turn("b", run="new"), call(), old, new, of_other_agent(old)):
         head = await ledger.append(entry)
-    valid = await read_valid_entries(ledger, head, after, "", None)
+    valid = await read_valid_records(ledger, head, after, "", None)
     assert [entry.number for entry in valid] == [number for number in range(after + 1, 8) if number != 5]
 
 
@@ -117,7 +117,7 @@ async def test_a_run_writes_its_end_only_while_it_is_current(fleet, between, is_
     assert await run.begin(log, "trip", A) is None
     (end,) = await asyncio.gather(run.append_if_current(END_OF_A), return_exceptions=True)
     assert isinstance(end, SupersededError) == is_superseded
-    assert await ledger.read_newest() == (between if is_superseded else END_OF_A)
+    assert await ledger.fetch_newest_entry() == (between if is_superseded else END_OF_A)
 
 
 @scenario(retention_ms=60_000)
@@ -125,7 +125,7 @@ async def test_a_run_is_superseded_although_its_conversation_was_forgotten(fleet
     log, run = (await fleet.replica()).calls.log, ExclusiveRun()
     await run.begin(log, "trip", A)
     await asyncio.sleep(ledgers.conversation("trip").rests_ms / 1000 + ledgers.KEEP_WHILE_OPEN_MS / 1000 + 120)
-    await log.state("other")
+    await log.fetch_state("other")
     assert (await ExclusiveRun().begin(log, "trip", B)).count == 1
     with pytest.raises(SupersededError):
         await run.check()

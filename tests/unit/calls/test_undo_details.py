@@ -7,11 +7,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from epochfence.calls import Key, PersonNeeded
-from epochfence.calls.call_log import ref_of
-from epochfence.calls.identity import again_id
-from epochfence.calls.rollback import WhyNotUndone
+from epochfence.calls.call_log import to_call_ref
+from epochfence.calls.identity import build_run_id
+from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.by_an_operator import LEFT_OUT, OperatorRollback
-from epochfence.calls.rollback.wait_limits import OuterCall
+from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
@@ -53,7 +53,9 @@ async def test_the_undo_of_a_success_has_its_values_and_a_higher_token(fleet):
     (effect,) = undo.call_args.args
     assert (effect.call_id, effect.answer, effect.labels, effect.is_last) == ("a", b"booked", {"user": "ada"}, True)
     assert effect.run.token == (success.incarnation, 3)
-    labels = (await replica.calls.log.tool_call(*ref_of(await replica.calls.log.state("undo/a")))).labels
+    labels = (
+        await replica.calls.log.fetch_tool_call(*to_call_ref(await replica.calls.log.fetch_state("undo/a")))
+    ).labels
     assert (labels["user"], labels[CONVERSATION], order_of(labels)[:2]) == ("ada", "trip", (success.incarnation, 1))
 
 
@@ -105,11 +107,11 @@ async def test_an_undo_finds_the_run_after_several_refusals(fleet, is_operator):
         await replica.book("a", identity=Key("a"))
     if is_operator:
         operator = OperatorRollback(replica.calls.log)
-        await operator.choose_call("a")
-        undone = [line async for line in operator.apply(await operator.lines(), 60)]
+        await operator.select_call("a")
+        undone = [line async for line in operator.apply(await operator.preview(), 60)]
     else:
         undone = (await replica.calls.undo("a")).undone
-    assert ([one.call_id for one in undone], fleet.released) == ([again_id("a", 2)], ["a"])
+    assert ([one.call_id for one in undone], fleet.released) == ([build_run_id("a", 2)], ["a"])
 
 
 @scenario
@@ -156,8 +158,10 @@ async def test_the_refusal_of_an_outer_call_names_its_own_calls_and_the_deepest_
         return await booking(replica, "middle", execute=booking(mailer, "mail"))(call)
 
     replica, mailer = await fleet.replica(undo=undo), await fleet.replica(name="mail", undo=None)
-    ref = ref_of(await replica.book("outer", execute=outer))
-    _, refusal = await replica.calls._services.rollback.inner_calls(OuterCall(ref, str(ref), is_continued=False), [])
+    ref = to_call_ref(await replica.book("outer", execute=outer))
+    _, refusal = await replica.calls._services.rollback.roll_back_nested_calls(
+        RollbackParent(ref, str(ref), is_resumed=False), []
+    )
     assert refusal.reason.startswith("its inner call book (middle)")
     assert (refusal.remark, refusal.reason.endswith(", and 1 more")) == (remark, bool(seats))
 
@@ -212,10 +216,10 @@ async def test_an_operator_must_name_one_of_several_agents(fleet):
     await replica.calls.log.ledger(ledgers.conversation("trip")).append(ledgers.CallRequested("b", "bo/book", "bo/"))
     operator = OperatorRollback(replica.calls.log)
     with pytest.raises(UsageError, match="one of '', 'bo'"):
-        await operator.choose_conversation("trip", None, None)
+        await operator.select_conversation("trip", None, None)
     for agent, arguments in (("", [b"a"]), ("bo", [])):
-        await operator.choose_conversation("trip", None, agent)
-        assert [line.arguments for line in await operator.lines()] == arguments
+        await operator.select_conversation("trip", None, agent)
+        assert [line.arguments for line in await operator.preview()] == arguments
 
 
 @scenario
@@ -225,8 +229,8 @@ async def test_an_operator_sees_a_running_undo_all_calls_behind_it_and_then_its_
     for seat in "abc":
         await replica.book(seat, resources=["row"])
     operator = OperatorRollback(replica.calls.log)
-    await operator.choose_conversation("trip", None, None)
-    lines = await operator.lines()
+    await operator.select_conversation("trip", None, None)
+    lines = await operator.preview()
     assert [line.reason for line in lines] == [
         "it is being undone already",
         *["it waits for the undo of a later call"] * 2,
@@ -243,8 +247,8 @@ async def test_an_operator_is_not_told_that_no_agent_runs_while_one_waits_for_cr
     replica = await fleet.replica(can_undo=AsyncMock(side_effect=lambda *_: now() >= 12))
     await replica.book("a")
     operator = OperatorRollback(replica.calls.log)
-    await (operator.choose_conversation("trip", None, None) if is_rollback else operator.choose_call("a"))
-    assert [line.state async for line in operator.apply(await operator.lines(), 60)] == ["undone"]
+    await (operator.select_conversation("trip", None, None) if is_rollback else operator.select_call("a"))
+    assert [line.state async for line in operator.apply(await operator.preview(), 60)] == ["undone"]
 
 
 @scenario
@@ -256,8 +260,8 @@ async def test_a_preview_ends_no_hold_and_bars_no_inner_call(fleet):
     replica = await fleet.replica()
     caller = await replica.start("k", identity=Key("k"), execute=outer)
     operator = OperatorRollback(replica.calls.log)
-    await operator.choose_call("k")
-    assert [line.state for line in await operator.lines()] == ["to undo"]
+    await operator.select_call("k")
+    assert [line.state for line in await operator.preview()] == ["to undo"]
     assert await caller == await replica.book("k", identity=Key("k"))
     assert fleet.seats == ["inner"]
 
@@ -288,14 +292,14 @@ async def test_the_undo_of_a_forgotten_call_does_not_count_for_a_new_call_with_i
     await asyncio.sleep(55)
     await replica.calls.undo("a")
     await asyncio.sleep(10)
-    await replica.calls.log.head("any")  # the log forgets only when it decides something
+    await replica.calls.log.fetch_head("any")  # the log forgets only when it decides something
     await replica.book("a")
     if is_rollback:
         operator = OperatorRollback(replica.calls.log)
-        await operator.choose_conversation("trip", None, None)
-        assert [line.reason async for line in operator.apply(await operator.lines(), 20)] == [LEFT_OUT]
+        await operator.select_conversation("trip", None, None)
+        assert [line.reason async for line in operator.apply(await operator.preview(), 20)] == [LEFT_OUT]
     else:
-        assert (await replica.calls.undo("a")).not_undone == [("a", "book", WhyNotUndone.ID_OF_ITS_UNDO_IS_TAKEN.value)]
+        assert (await replica.calls.undo("a")).not_undone == [("a", "book", NotUndoneReason.UNDO_ID_IN_USE.value)]
     assert fleet.seats == ["a"]
 
 
@@ -320,9 +324,9 @@ async def test_a_refused_undo_gets_no_new_epoch_while_its_obstacle_stands(fleet,
     else:
         await replica.book("a", resources=["row"])
         await replica.book("b", resources=["row"], conversation="other")
-    first = await replica.calls.rollback("trip"), await replica.calls.log.state("undo/a")
+    first = await replica.calls.rollback("trip"), await replica.calls.log.fetch_state("undo/a")
     assert first[0].not_undone[-1].call_id == "a"
-    assert (await replica.calls.rollback("trip"), await replica.calls.log.state("undo/a")) == first
+    assert (await replica.calls.rollback("trip"), await replica.calls.log.fetch_state("undo/a")) == first
 
 
 @scenario

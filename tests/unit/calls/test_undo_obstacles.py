@@ -69,7 +69,7 @@ async def test_a_rollback_whose_conversation_is_forgotten_meanwhile_is_escalated
 @pytest.mark.parametrize("ledger", ["conversation/", "reach/"])
 @scenario
 async def test_a_waiting_rollback_repeats_a_failed_renewal_of_its_ledgers(fleet, monkeypatch, ledger):
-    monkeypatch.setattr("epochfence.calls.recovery._LOOK_EVERY_S", DAY_S)  # a day of polling would be slow
+    monkeypatch.setattr("epochfence.calls.recovery._SWEEP_INTERVAL_S", DAY_S)  # a day of polling would be slow
     replica = await fleet.replica(timeout_ms=2 * DAY_S * 1000)
     await replica.book("a")
     fleet.undo.replies = [Reply(DAY_S + 10)]
@@ -139,14 +139,14 @@ async def test_an_operator_who_waits_for_an_undo_learns_that_another_has_kept_th
     await replica.book("a")
     fleet.undo.replies = [FAILS] * 100
     operator = OperatorRollback(replica.calls.log)
-    await operator.choose_call("a")
-    assert [line.state async for line in operator.apply(await operator.lines(), 8)] == ["being undone"]
-    waiting = asyncio.ensure_future(anext(operator.apply(await operator.lines(), 120)))
+    await operator.select_call("a")
+    assert [line.state async for line in operator.apply(await operator.preview(), 8)] == ["being undone"]
+    waiting = asyncio.ensure_future(anext(operator.apply(await operator.preview(), 120)))
     await asyncio.sleep(50)
     await keep(replica, "undo/a")
     assert (await waiting)[-2:] == ("cannot be undone", "a person has decided that its effect stays")
     with pytest.raises(UsageError, match="itself the undo"):
-        await operator.choose_call("undo/a")
+        await operator.select_call("undo/a")
 
 
 @scenario

@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from epochfence.calls import Key
-from epochfence.calls.call_log import read
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.monitoring.monitor import Monitor
-from epochfence.calls.open_calls import target_of
+from epochfence.calls.open_calls import compute_target
 from epochfence.calls.skipped_calls import SkippedCalls
 from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.errors import ClusterError, LogError
@@ -35,7 +35,7 @@ async def test_a_read_has_the_answer_timeout(fleet, method, seconds, fails):
     setattr(reader, method, read_slowly)
     actions = {
         "tool_call": partial(replica.book, "a", identity=Key("a")),
-        "decision": partial(replica.calls.log.state_at, "a", success.seq),
+        "decision": partial(replica.calls.log.fetch_state_at, "a", success.seq),
         "until_current": partial(replica.book, "b"),
     }
     (end,) = await asyncio.gather(actions[method](), return_exceptions=True)
@@ -46,13 +46,13 @@ async def test_a_read_has_the_answer_timeout(fleet, method, seconds, fails):
 async def test_a_missing_or_foreign_decision_gives_no_state(fleet):
     replica = await fleet.replica()
     success = await replica.book("a")
-    assert await replica.calls.log.state_at("a", 1000) is None
-    assert await replica.calls.log.state_at("b", success.seq) is None
+    assert await replica.calls.log.fetch_state_at("a", 1000) is None
+    assert await replica.calls.log.fetch_state_at("b", success.seq) is None
 
 
 @pytest.mark.parametrize("payload", [None, b"{", b"[1]", b"\xff"])
 def test_an_entry_that_is_no_json_object_has_no_fields(payload):
-    assert read(payload) == {}
+    assert parse_json_object(payload) == {}
 
 
 @scenario
@@ -105,33 +105,33 @@ async def test_a_caller_is_promised_no_undo_whose_records_are_deleted(fleet):
     delete_opening(replica, "a")
     started = replica.calls.start(replica.request("a"))
     await replica.calls.wait(started)
-    assert (started.call.facts.can_undo, started.call.facts.is_found_absent) == (False, False)
+    assert (started.call.advice_inputs.can_undo, started.call.advice_inputs.lookup_found_nothing) == (False, False)
 
 
 @scenario
 async def test_a_failed_search_for_equal_calls_raises_and_is_repeated(fleet):
     replica = await fleet.replica()
     await replica.book("a")
-    skipped, target = SkippedCalls(replica.connection, {"book": replica.tool}), target_of(replica.tool, b"a")
+    skipped, target = SkippedCalls(replica.connection, {"book": replica.tool}), compute_target(replica.tool, b"a")
     read_log = replica.connection.read
     replica.connection.read = Mock(side_effect=[read_log({}), ClusterError("away")])
     with pytest.raises(ClusterError):
-        await skipped.find_equal_calls(target, 0)
+        await skipped.find_duplicates(target, 0)
     replica.connection.read = read_log
-    assert await skipped.find_equal_calls(target, 0) == ["a"]
+    assert await skipped.find_duplicates(target, 0) == ["a"]
 
 
 @pytest.mark.parametrize(("seconds", "searches_again"), [(3_599, False), (3_601, True)])
 @scenario
 async def test_a_search_is_kept_current_for_an_hour(fleet, seconds, searches_again):
     replica = await fleet.replica()
-    skipped, target = SkippedCalls(replica.connection, {"book": replica.tool}), target_of(replica.tool, b"a")
-    assert await skipped.find_equal_calls(target, 0) == []
+    skipped, target = SkippedCalls(replica.connection, {"book": replica.tool}), compute_target(replica.tool, b"a")
+    assert await skipped.find_duplicates(target, 0) == []
     await asyncio.sleep(seconds)
     await replica.book("a")
-    skipped.take(fleet.cluster.decisions("a")[0])
+    skipped.apply(fleet.cluster.decisions("a")[0])
     replica.connection.read = Mock(wraps=replica.connection.read)
-    assert await skipped.find_equal_calls(target, 0) == ["a"]
+    assert await skipped.find_duplicates(target, 0) == ["a"]
     assert replica.connection.read.called is searches_again
 
 

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from epochfence.calls.finishing.deliveries import Deliveries
+from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.fence import (
     unconfigured_tools,
@@ -93,14 +93,14 @@ async def test_neither_a_running_call_nor_its_retry_holds_up_a_read(proxy):
 
 @with_proxy
 async def test_writes_keep_their_order_if_the_log_opens_the_second_first(proxy):
-    record, delays = Deliveries.record_request, [0, 2]
+    record, delays = DeliveryTracker.record_request, [0, 2]
 
     async def delayed(*arguments):
         await asyncio.sleep(delays.pop())
         await record(*arguments)
 
     client = await proxy.start(FINISH)
-    proxy.patch(Deliveries, "record_request", delayed)
+    proxy.patch(DeliveryTracker, "record_request", delayed)
     await asyncio.gather(*(client.call("put", key=key, value="v") for key in "ab"))
     assert list(proxy.store) == ["a", "b"]
 

@@ -8,7 +8,7 @@ import pytest
 from epochfence.audit.outcome_counts import Wanted
 from epochfence.audit.search import find
 from epochfence.calls.finishing import deliveries
-from epochfence.calls.finishing.client_retries import Fate, Repeat, RepeatAction
+from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.config import config_of
 from epochfence.mcp_proxy.transport.session import Account
@@ -44,11 +44,11 @@ async def die_during_a_call(client):
 
 
 def test_only_a_retry_gets_an_old_answer_and_no_repeat_doubles_an_effect_unwarned():
-    for facts in itertools.starmap(Repeat, itertools.product(Fate, *[[False, True]] * 3)):
+    for facts in itertools.starmap(RepeatedCall, itertools.product(EffectStatus, *[[False, True]] * 3)):
         if facts.action in (RepeatAction.REPLAY, RepeatAction.WAIT):
             assert (facts.is_same_account, facts.has_write_between) == (True, False)
         if facts.action is RepeatAction.RUN:
-            assert facts.fate is Fate.FAILED or facts.is_idempotent
+            assert facts.original_status is EffectStatus.FAILED or facts.is_idempotent
 
 
 @pytest.mark.parametrize("again_s", [0, 1, 10])
@@ -80,7 +80,7 @@ async def test_equal_calls_of_two_waiting_clients_of_two_daemons_both_run(world,
 
 @scene
 async def test_a_pending_call_outlasts_the_window_that_a_new_daemon_reads(world, monkeypatch):
-    monkeypatch.setattr(deliveries, "_WINDOW", 8)
+    monkeypatch.setattr(deliveries, "_READ_WINDOW", 8)
     async with world.held() as fence:
         busy = world.client(fence)
         await die_during_a_call(world.client(fence))
@@ -149,7 +149,7 @@ async def test_a_lost_answer_is_undone_and_a_success_that_was_rolled_back_is_not
         server.instead.clear()
         await client.give_up("put", TIMEOUT, key="k", **SLOW)
         await asyncio.sleep(10)
-        await fence._calls.undo(max(world.cluster.records(), key=lambda record: record.opened_at_ms).call_id)
+        await fence._runtime.undo(max(world.cluster.records(), key=lambda record: record.opened_at_ms).call_id)
         assert (await client.read("put", key="k", **SLOW), server.store) == (["done"], {"k": "a"})
 
 
@@ -273,8 +273,8 @@ async def test_a_secret_reaches_the_server_and_the_client_but_not_the_log(
         client = ImpatientClient(fence, StoreServer({}, put=echo, tools_list=tools))
         assert await client.read("put", **arguments) == [str(arguments)]
         (record,) = world.cluster.records()
-        state = await fence._calls.log.state(record.call_id)
-        opening = await fence._calls.log.tool_call(state.call_id, state.incarnation)
+        state = await fence._runtime.log.fetch_state(record.call_id)
+        opening = await fence._runtime.log.fetch_tool_call(state.call_id, state.incarnation)
         assert (b"hunter2" in opening.arguments, b"hunter2" in state.payload) == (is_stored, is_stored)
 
 

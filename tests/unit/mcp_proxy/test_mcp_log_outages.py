@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from epochfence.calls.finishing.deliveries import Deliveries
+from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.fence import (
     proxy_fence,
@@ -144,7 +144,7 @@ async def test_a_call_is_not_sent_if_the_check_for_a_repeat_fails(proxy, step):
         raise DOWN
 
     client = await proxy.start(FINISH)
-    proxy.patch(Deliveries, step, fails)
+    proxy.patch(DeliveryTracker, step, fails)
     assert "the broker is down. Nothing was done." in await client.call("put", **WRITE)
     await asyncio.sleep(1)
     assert (proxy.requests, proxy.open_calls) == ([], [])
@@ -154,7 +154,7 @@ async def test_a_call_is_not_sent_if_the_check_for_a_repeat_fails(proxy, step):
 @with_proxy
 async def test_only_the_first_read_waits_for_a_failing_log(proxy, refresh, wait_s):
     client = await proxy.start(FINISH)
-    proxy.patch(Deliveries, "refresh", refresh)
+    proxy.patch(DeliveryTracker, "refresh", refresh)
     for _ in range(2):
         reads = [client.call("get", key=key) for key in "ab"]
         assert await asyncio.gather(*reads) == ["not found"] * 2

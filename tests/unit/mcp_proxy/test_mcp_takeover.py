@@ -36,7 +36,7 @@ async def kill_during_write(proxy, tables):
 @pytest.mark.parametrize("failures", [0, 2])
 @with_proxy
 async def test_a_lost_call_is_undone_in_its_account_even_if_the_log_fails_at_first(proxy, failures):
-    state, errors = CallLog.state, [ClusterError("down")] * failures
+    state, errors = CallLog.fetch_state, [ClusterError("down")] * failures
 
     async def fails_at_first(*arguments, **named):
         if errors:
@@ -44,7 +44,7 @@ async def test_a_lost_call_is_undone_in_its_account_even_if_the_log_fails_at_fir
         return await state(*arguments, **named)
 
     await kill_during_write(proxy, DELETE)
-    proxy.patch(CallLog, "state", fails_at_first)
+    proxy.patch(CallLog, "fetch_state", fails_at_first)
     await proxy.start(DELETE)
     assert proxy.open_calls == [Status.COMPENSATING]
     await asyncio.sleep(30)
@@ -129,7 +129,7 @@ async def test_a_lookup_on_another_machine_does_not_prove_absence(proxy):
     proxy.patch(type(proxy.files), "daemon_name", lambda _: "other-1")
     proxy.store.clear()
     await proxy.start(FINISH + LOOKUP)
-    await proxy.fence._calls.log.planner.cancel(proxy.first_call_id)
+    await proxy.fence._runtime.log.planner.cancel(proxy.first_call_id)
     await asyncio.sleep(120)
     assert (proxy.requests, len(proxy.open_calls)) == (["put"], 1)
 

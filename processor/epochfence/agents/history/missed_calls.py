@@ -40,18 +40,18 @@ from epochfence.agents.scope.call_sites import CallSite, short
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK, Calls
 from epochfence.calls.advice.texts import describe_rollback
-from epochfence.calls.call_log import TRANSACTION, is_absent, kind_of, read
+from epochfence.calls.call_log import TRANSACTION, has_no_effect, parse_call_kind, parse_json_object
 from epochfence.calls.conversations import (
-    IsLost,
+    IsMissing,
     Seen,
     Unseen,
-    calls_of,
-    entries_before,
-    unseen_entries,
-    with_undo_around,
+    attach_parent_undo,
+    count_seen_entries,
+    fetch_calls,
+    read_pending_records,
 )
-from epochfence.calls.exclusive_runs import ExclusiveRun, drop_refused_requests
-from epochfence.calls.rollback import first_entries
+from epochfence.calls.exclusive_runs import ExclusiveRun, drop_superseded_requests
+from epochfence.calls.rollback import find_first_requests
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
@@ -229,7 +229,7 @@ class MissedCallsReader:
         head, start = await turns.begin_reading(has_open_calls=has_open_calls)
         if head is None:
             return Missed(start)
-        entries = await unseen_entries(self.calls.log, self.agent, conversation, head, start, turn.run)
+        entries = await read_pending_records(self.calls.log, self.agent, conversation, head, start, turn.run)
 
         # 2. Match them to the history's results, ignoring results that the application overrode ("Stopped").
         closed: set[str] = set()
@@ -274,8 +274,8 @@ class MissedCallsReader:
     async def _successes_among(self, conversation: str, call_ids: set[str]) -> list[MissedCall]:
         if not call_ids:
             return []
-        found = await calls_of(self.calls.log, self.agent, conversation, lambda request: request.call_id in call_ids)
-        found = [await with_undo_around(self.calls.log, seen) for seen in found]
+        found = await fetch_calls(self.calls.log, self.agent, conversation, lambda request: request.call_id in call_ids)
+        found = [await attach_parent_undo(self.calls.log, seen) for seen in found]
         standing = [seen for seen in found if isinstance(seen.state, Committed) and seen.undo is None]
         return [_missed_call(seen, 0, self.tools.get(seen.call.tool)) for seen in standing]
 
@@ -289,14 +289,14 @@ class MissedCallsReader:
 
         done = []
         in_doubt = []
-        for seen in await calls_of(self.calls.log, self.agent, conversation, is_within):
+        for seen in await fetch_calls(self.calls.log, self.agent, conversation, is_within):
             tool = self.tools.get(seen.call.tool)
             is_itself = seen.entry["direct"] and seen.entry["path"] == path
             if is_itself or tool is None or not seen.may_stand:
                 continue
             call = f"{_without_texts(seen, tool)} {_mark(seen)}"
             if isinstance(seen.state, Committed):
-                if tool.undo is None or (await with_undo_around(self.calls.log, seen)).undo is None:
+                if tool.undo is None or (await attach_parent_undo(self.calls.log, seen)).undo is None:
                     done.append(call)
             elif seen.call.call_id != failed_id and _may_stay(seen, tool):
                 in_doubt.append(call)
@@ -319,22 +319,24 @@ class MissedCallsReader:
         self,
         conversation: str,
         bookmark: str | None,
-        is_lost: IsLost,
+        is_lost: IsMissing,
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
     ) -> Unseen:
         return await self.calls.unseen(conversation, bookmark, is_lost, self.site and self.site.outer, head, reader)
 
     async def _match_answers_before(
-        self, bookmark: str | None, conversation: str, head: LedgerHead, is_lost: IsLost
+        self, bookmark: str | None, conversation: str, head: LedgerHead, is_lost: IsMissing
     ) -> None:
         """Match calls before the bookmark first, so that a lost call with a reused id cannot claim their results.
 
         `is_missing` is called for its side effect: each match consumes one result.
         """
         ledger = self.calls.log.ledger(ledgers.conversation(conversation))
-        received = entries_before(bookmark, head)
-        for request in first_entries(drop_refused_requests(await ledger.entries(head), self.agent), self.agent):
+        received = count_seen_entries(bookmark, head)
+        for request in find_first_requests(
+            drop_superseded_requests(await ledger.read_records(head), self.agent), self.agent
+        ):
             if request.number <= received:
                 is_lost(request.entry.to_fields())
 
@@ -378,7 +380,7 @@ class MissedCallsReader:
         if not call_ids:
             return paths
         ledger = self.calls.log.ledger(ledgers.conversation(conversation))
-        entries: Any = ledger.newest_first(await ledger.head())
+        entries: Any = ledger.iter_newest_first(await ledger.fetch_head())
         async with aclosing(entries):
             async for numbered in entries:
                 entry = numbered.entry
@@ -445,7 +447,7 @@ def _concerns_model(end: Seen, depth: int) -> bool:
         return True
     if "inside" in end.entry:
         return bool(end.entry["inside"] <= depth)
-    return "outer" not in end.entry or kind_of(end.entry["outer"]) == TRANSACTION
+    return "outer" not in end.entry or parse_call_kind(end.entry["outer"]) == TRANSACTION
 
 
 def _of_end(seen: Seen, unseen: Unseen) -> Callable[[str], str]:
@@ -515,7 +517,7 @@ def recalled(seen: Seen, tools: Mapping[str, FencedTool]) -> str:
     """Describe a call's arguments and outcome, unredacted, for the recall tool."""
     tool = tools.get(seen.call.tool)
     call = _with_texts(seen, tool)
-    if is_absent(seen.state):
+    if has_no_effect(seen.state):
         return f"{call} was called, and has no answer. No effect of it stands."
     if not isinstance(seen.state, Committed):
         return f"{call} was called, and has no answer."
@@ -525,7 +527,7 @@ def recalled(seen: Seen, tools: Mapping[str, FencedTool]) -> str:
 
 
 def _its_answer(success: Committed) -> str:
-    return f"Its answer was: {json.dumps(read(success.payload).get('returned'), ensure_ascii=False)}"
+    return f"Its answer was: {json.dumps(parse_json_object(success.payload).get('returned'), ensure_ascii=False)}"
 
 
 def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
@@ -549,7 +551,7 @@ def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
 
 
 def _answer_of(state: Committed, tool: FencedTool | None) -> Any:
-    payload = read(state.payload)
+    payload = parse_json_object(state.payload)
     if tool is None:
         return payload.get("returned")
     return value_of(tool, payload, for_framework=True)
@@ -589,7 +591,7 @@ def _name_of(seen: Seen, tool: FencedTool | None) -> str:
 
 
 def _arguments(seen: Seen, tool: FencedTool | None) -> dict[str, Any]:
-    logged = read(seen.call.arguments)
+    logged = parse_json_object(seen.call.arguments)
     if tool is not None:
         return tool.by_name(logged)
     return {name: form for name, form in logged.items() if not name.startswith("@")}

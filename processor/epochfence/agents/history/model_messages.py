@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from epochfence.calls.advice import texts
-from epochfence.calls.advice.rules import NOT_DONE, Advice, CallFacts, GivenUp, classify_effect
+from epochfence.calls.advice.rules import NOT_DONE, AbortedState, Advice, AdviceInputs, classify_effect
 from epochfence.calls.advice.texts import ADVICE, FLAGGED
-from epochfence.calls.call_log import read as read
+from epochfence.calls.call_log import parse_json_object as parse_json_object
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,
@@ -76,7 +76,9 @@ class NotDone(PortableError):  # noqa: N818 - a call outcome, not a programming 
         return isinstance(self.outcome, UnderWay)
 
 
-def given_up(tool: str, outcome: GivenUp | Cancelled, facts: CallFacts, *, show_errors: bool = False) -> NotDone:
+def given_up(
+    tool: str, outcome: AbortedState | Cancelled, facts: AdviceInputs, *, show_errors: bool = False
+) -> NotDone:
     """Build the error for an aborted or cancelled call.
 
     `show_errors` includes the tool's exception message, which is untrusted and must not appear in a notice.
@@ -86,7 +88,7 @@ def given_up(tool: str, outcome: GivenUp | Cancelled, facts: CallFacts, *, show_
         return _with_advice(tool, outcome, report, ADVICE[Advice.RETRY_ONLY_IF_ASKED])
     message = ""
     if facts.error is not None:
-        message = texts.cut_after_cause(facts.error.message) if show_errors else ""
+        message = texts.truncate_after_cause(facts.error.message) if show_errors else ""
         facts = replace(facts, error=facts.error._replace(message=message))
     report = texts.describe_failure(tool, outcome, facts)
     error = _with_advice(tool, outcome, report, texts.describe_advice(outcome, facts), message)
@@ -107,7 +109,7 @@ def mask_like_server(error: NotDone, servers_text: str) -> None:
         error.args = (str(error).replace(f": {error._error_message})", ")", 1),)
 
 
-def end_of_call(call: str, end: object, facts: CallFacts) -> str:
+def end_of_call(call: str, end: object, facts: AdviceInputs) -> str:
     """Describe the outcome of a call that the model last saw as running, being undone or unknown."""
     if isinstance(end, Committed):
         return f"{call} was still under way, and is done now. Do not repeat it."
@@ -116,7 +118,7 @@ def end_of_call(call: str, end: object, facts: CallFacts) -> str:
     if isinstance(end, Escalated):
         return f"{call} could be neither finished nor undone, and its effect may stand. {FLAGGED} {_DO_NOT_REPEAT}"
     advice = _RETRY_IF_STILL_WANTED
-    if isinstance(end, GivenUp):
+    if isinstance(end, AbortedState):
         advice = texts.describe_advice(end, replace(facts, is_restored=True))
     return f"{call} has ended, and no effect of it stands. {advice}"
 

@@ -281,7 +281,7 @@ async def stored_additions(fence: Fence, conversation: str) -> list[Addition]:
 
     async def read() -> list[Addition]:
         additions: list[Addition] = []
-        for numbered in await ledger.entries(await ledger.head()):
+        for numbered in await ledger.read_records(await ledger.fetch_head()):
             if numbered.entry.replaces:
                 additions = [addition for addition in additions if addition.after != numbered.entry.after]
             if numbered.entry.items:

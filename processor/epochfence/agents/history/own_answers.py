@@ -13,8 +13,8 @@ from typing import Any
 
 from epochfence.agents.history.model_messages import is_about_given_up_call
 from epochfence.agents.history.rules import shows
-from epochfence.calls.call_log import CallLog, Numbered, Standing, is_absent, read
-from epochfence.calls.rollback import first_entries
+from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, has_no_effect, parse_json_object
+from epochfence.calls.rollback import find_first_requests
 from epochfence.calls.turn_order import TURN_ID
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, TurnMark
@@ -27,15 +27,15 @@ _MOST_CHECKED = 64
 
 
 def requests_to_check(
-    entries: Sequence[Numbered[ConversationEntry]], agent: str, answers_to: AnswersTo, only: Container[str] | None
-) -> list[Numbered[CallRequested]]:
+    entries: Sequence[LedgerRecord[ConversationEntry]], agent: str, answers_to: AnswersTo, only: Container[str] | None
+) -> list[LedgerRecord[CallRequested]]:
     """Return the model's requests from unfinished turns that have a result of unknown origin.
 
     `site_ids`, unless None, limits the search to those model calls. An entry's "path" has one (site id, tool_call_id,
     tool) per enclosing model call, outermost first.
     """
     ends = {one.entry.turn: one.number for one in entries if isinstance(one.entry, TurnMark) and one.entry.bookmark}
-    requests = [request for request in first_entries(entries, agent) if request.entry.note.get("path")]
+    requests = [request for request in find_first_requests(entries, agent) if request.entry.note.get("path")]
     if only is not None:
         requests = [request for request in requests if request.entry.note["path"][0][0] in only]
     unended = [request for request in requests if request.number > ends.get(request.entry.note.get(TURN_ID, ""), 0)]
@@ -43,18 +43,18 @@ def requests_to_check(
 
 
 def find_bypassed_requests(
-    entries: Sequence[Numbered[ConversationEntry]], agent: str, tool_call_ids: Container[str]
-) -> list[Numbered[CallRequested]]:
+    entries: Sequence[LedgerRecord[ConversationEntry]], agent: str, tool_call_ids: Container[str]
+) -> list[LedgerRecord[CallRequested]]:
     """Return the requests for possibly denied calls. Finished turns count: another attempt may have finished them."""
-    requests = [request for request in first_entries(entries, agent) if request.entry.note.get("path")]
+    requests = [request for request in find_first_requests(entries, agent) if request.entry.note.get("path")]
     return [request for request in requests if _tool_call_id(request) in tool_call_ids][-_MOST_CHECKED:]
 
 
 async def closed_by_application(
-    calls: CallLog, requests: Sequence[Numbered[CallRequested]], answers_to: AnswersTo
+    calls: CallLog, requests: Sequence[LedgerRecord[CallRequested]], answers_to: AnswersTo
 ) -> set[str]:
     """Return the call_ids whose logged outcome matches none of their results in the history."""
-    states = await asyncio.gather(*(calls.state(request.entry.call_id) for request in requests))
+    states = await asyncio.gather(*(calls.fetch_state(request.entry.call_id) for request in requests))
     return {
         request.entry.call_id
         for request, state in zip(requests, states, strict=True)
@@ -62,11 +62,11 @@ async def closed_by_application(
     }
 
 
-def _accounts_for(answer: Any, state: Standing | None) -> bool:
-    if state is None or is_absent(state) or is_about_given_up_call(str(answer)):
+def _accounts_for(answer: Any, state: CallState | None) -> bool:
+    if state is None or has_no_effect(state) or is_about_given_up_call(str(answer)):
         return True
-    return isinstance(state, Committed) and shows(answer, read(state.payload).get("returned"))
+    return isinstance(state, Committed) and shows(answer, parse_json_object(state.payload).get("returned"))
 
 
-def _tool_call_id(request: Numbered[CallRequested]) -> str:
+def _tool_call_id(request: LedgerRecord[CallRequested]) -> str:
     return str(request.entry.note["path"][0][1])

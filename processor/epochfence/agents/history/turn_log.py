@@ -55,7 +55,7 @@ class TurnLog:
         is_first = self._turn.is_unanswered or (self._turn.is_declared and self._bookmark is None)
         if self._mark is not None and is_first:
             return await self._ledger.append(self._mark)
-        return await self._ledger.head()
+        return await self._ledger.fetch_head()
 
     async def begin_run(self) -> LedgerHead | None:
         """Start the turn's exclusive run. Return None if it has already started."""
@@ -77,7 +77,7 @@ class TurnLog:
     async def end(self, reply: str | None) -> None:
         """Record the end of the turn. Pass the model's final text as `reply` if it is not in the history yet."""
         if self._mark is None:
-            head = await self._ledger.head()
+            head = await self._ledger.fetch_head()
         else:
             head = await self._append(replace(self._mark, is_end=True, bookmark=self._bookmark))
         if not self._turn.is_declared:
@@ -106,7 +106,7 @@ class TurnLog:
         wanted = self._mark.after
         has_other_turns = False
         taken_back = set()
-        entries: Any = self._ledger.newest_first(head)
+        entries: Any = self._ledger.iter_newest_first(head)
         async with aclosing(entries):
             async for numbered in entries:
                 mark = numbered.entry
@@ -134,7 +134,7 @@ class TurnLog:
         """Return the call_ids that the model requested under the current turn id, since the turn `after`."""
         assert self._mark is not None
         call_ids = set()
-        entries: Any = self._ledger.newest_first(head)
+        entries: Any = self._ledger.iter_newest_first(head)
         async with aclosing(entries):
             async for numbered in entries:
                 entry = numbered.entry

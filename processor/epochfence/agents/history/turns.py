@@ -17,7 +17,7 @@ from typing import Any, Self
 
 from epochfence.agents.history.rules import ContentReader, Item, Message, MessageKind
 from epochfence.calls.exclusive_runs import ExclusiveRun
-from epochfence.calls.turn_order import DECLARED, TURN_ID, TurnId, checked_id, digest_of
+from epochfence.calls.turn_order import DECLARED, TURN_ID, TurnId, hash_turn_id, validate_turn_id
 from epochfence.compat.agents.text_turns import TextTurn, text_turn_of
 from epochfence.errors import UsageError, must_be
 from epochfence.logger import Log
@@ -77,7 +77,10 @@ class TurnIds:
         if turn is None:
             return None
         return cls(
-            checked_id("turn", turn), None if after is None else checked_id("after", after), is_declared=True, run=run
+            validate_turn_id("turn", turn),
+            None if after is None else validate_turn_id("after", after),
+            is_declared=True,
+            run=run,
         )
 
     @classmethod
@@ -96,8 +99,8 @@ class TurnIds:
 
     def mark(self, conversation: str, agent: str) -> TurnMark:
         """Build the ledger entry that records the start of this turn."""
-        after = self.after and digest_of(conversation, self.after)
-        return TurnMark(digest_of(conversation, self.turn), agent, after, self.is_declared)
+        after = self.after and hash_turn_id(conversation, self.after)
+        return TurnMark(hash_turn_id(conversation, self.turn), agent, after, self.is_declared)
 
 
 @dataclass(frozen=True)
@@ -126,7 +129,7 @@ class Turn:
         """Return the fields that tag a call's ledger entry with this turn."""
         fields: dict[str, Any] = {}
         if self.ids is not None:
-            fields[TURN_ID] = digest_of(conversation, self.ids.turn)
+            fields[TURN_ID] = hash_turn_id(conversation, self.ids.turn)
         if self.is_declared:
             fields[DECLARED] = True
         elif texts := self.texts():

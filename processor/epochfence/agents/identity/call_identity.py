@@ -25,7 +25,7 @@ from epochfence.agents.tool_options import NOT_SAID, FenceInterface, OfArguments
 from epochfence.agents.values.arguments import Given, Values
 from epochfence.agents.values.stored_arguments import OBJECT
 from epochfence.calls import Identity, Key
-from epochfence.calls.identity import InStep
+from epochfence.calls.identity import StepIdentity
 from epochfence.calls.key_conflicts import KeyConflict
 from epochfence.clients import call_ids
 from epochfence.compat.agents.legacy_identities import is_older_than_0_4_0, legacy_key_texts
@@ -93,7 +93,7 @@ def _in_step(fence: FenceInterface, given: Given, step: call_sites.Step, compari
             RepeatedCallWarning,
             stacklevel=_level_of_caller(),
         )
-    return InStep(slots, what, comparison.is_same, comparison.doubt_about)
+    return StepIdentity(slots, what, comparison.is_same, comparison.doubt_about)
 
 
 def _refuse_unknown_object(given: Given, first: object) -> None:
@@ -124,7 +124,7 @@ def _by_key(
     if site is not None and call is None:
         with suppress(UsageError):
             slots = site.step.slots(fence)
-            slots.keyed_calls += 1
+            slots.keyed_call_count += 1
             step = slots.name
     return Key(
         ids[0],
@@ -139,7 +139,7 @@ def _by_key(
 
 def warn_of_conflict(tool: str, conflict: KeyConflict) -> None:
     """Warn that the caller gets the outcome of an earlier call with the same key but different arguments."""
-    conflict.report(tool)
+    conflict.log_warning(tool)
     text = f"{tool}: {conflict} The earlier call is {conflict.call_id}"
     warnings.warn(text, KeyConflictWarning, stacklevel=_level_of_caller())
 

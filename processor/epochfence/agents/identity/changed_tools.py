@@ -31,7 +31,7 @@ from epochfence.agents.values.differences import Difference, differences
 from epochfence.agents.values.serialization import BYTES, classes_by_place
 from epochfence.agents.values.stored_arguments import ASKED, OBJECT, UNLOGGED, StoredArguments
 from epochfence.agents.values.type_tags import has_enum
-from epochfence.calls.key_conflicts import differing_keys
+from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.compat.agents.legacy_identities import is_equal_in_0_2_0
 from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall
@@ -121,7 +121,7 @@ def _differing_names(given: Given, theirs: StoredArguments, is_code_same: bool) 
             continue
         our_form, their_form = ours.forms.get(name), theirs.forms.get(name)
         if name == given.tool.parameters.keywords:
-            yield from differing_keys(our_form or {}, their_form or {})
+            yield from find_differing_keys(our_form or {}, their_form or {})
         elif not _are_one_value(given, name, our_form, their_form):
             yield name
     if is_code_same and given.hidden_names and ours.digests.get(UNLOGGED) != theirs.digests.get(UNLOGGED):

@@ -24,9 +24,9 @@ from epochfence.agents.history.step_outcomes import TOOL_CALL
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.block_coverage import Block, frame_of_block, stack_from
 from epochfence.agents.tool_options import FencedTool, FenceInterface
-from epochfence.calls.call_log import TRANSACTION, kind_of
+from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
-from epochfence.calls.identity import Slots
+from epochfence.calls.identity import StepSlots
 from epochfence.calls.run_state import Run, RunningCall
 from epochfence.calls.transactions import Transaction
 from epochfence.clients import call_ids
@@ -110,7 +110,7 @@ class Step:
     def __init__(self, identity: Callable[[], CallIdentity], *, repeats: bool) -> None:
         self._identity = identity
         self.repeats = repeats
-        self._slots: dict[FenceInterface, Slots] = {}
+        self._slots: dict[FenceInterface, StepSlots] = {}
         self._transactions: dict[str, int] = {}
         self.returned: set[str] = set()
         """Fingerprints of the calls that have returned a result."""
@@ -128,7 +128,7 @@ class Step:
         self._transactions[name] = earlier + (not self.repeats)
         return self.slots(fence).name, earlier
 
-    def slots(self, fence: FenceInterface) -> Slots:
+    def slots(self, fence: FenceInterface) -> StepSlots:
         """Return the step's slots for this fence. Raises UsageError if the step has no identity."""
         if fence not in self._slots:
             first = self._identity()
@@ -139,7 +139,7 @@ class Step:
                     return replace(first, ordinal=slot).call_id
                 return first_id
 
-            self._slots.setdefault(fence, Slots(slot_id, short(first_id), repeats=self.repeats))
+            self._slots.setdefault(fence, StepSlots(slot_id, short(first_id), merges_duplicates=self.repeats))
         return self._slots[fence]
 
 
@@ -477,7 +477,7 @@ def tools_around(fence: FenceInterface) -> list[str]:
     """Return the call_ids of this fence's enclosing tool calls, excluding transactions."""
     site = current()
     chain = [] if site is None or site.outer is None or site.outer_fence is not fence else site.outer.chain
-    return [run.call_id for run in chain if kind_of(run.call_id) != TRANSACTION]
+    return [run.call_id for run in chain if parse_call_kind(run.call_id) != TRANSACTION]
 
 
 def current_conversation() -> str | None:

@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from epochfence.agents.event_loop_bridge import CoreHandle
 from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls.call_log import TRANSACTION, kind_of
+from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 
 _THREADS_OF_PYTHON = ("ThreadPoolExecutor", "asyncio_", "Thread-")
 """Names of threads that inherit no context: those of pools, `run_in_executor` and `threading.Thread`."""
@@ -86,8 +86,8 @@ def _may_work_for_a_tool(core: CoreHandle, tool: FencedTool) -> bool:
     """Guess whether another running tool started this thread without passing on its context."""
     if not threading.current_thread().name.startswith(_THREADS_OF_PYTHON):
         return False
-    runs = [run for run in list(core.calls.unfinished.runs.values()) if kind_of(run.call_id) != TRANSACTION]
-    return any(run.is_at_work and run.tool.name.rpartition("/")[2] != tool.name for run in runs)
+    runs = [run for run in list(core.calls.unfinished.runs.values()) if parse_call_kind(run.call_id) != TRANSACTION]
+    return any(run.is_running and run.tool.name.rpartition("/")[2] != tool.name for run in runs)
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from epochfence.agents.scope.block_coverage import Block, frame_of_block
 from epochfence.agents.scope.host_warnings import STATE_THE_SCOPE, UndeclaredScope
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
-from epochfence.calls.advice.rules import CallFacts
+from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError
 from epochfence.logger import Log
@@ -209,7 +209,7 @@ class TransactionBlock:
         if isinstance(ended.outcome, Failed):
             raise no_effect(self._label, ended.outcome, "it did not begin")
         if not isinstance(ended.outcome, Committed):
-            raise given_up(self._label, ended.outcome, CallFacts(can_undo=self._transaction.has_all_undos))
+            raise given_up(self._label, ended.outcome, AdviceInputs(can_undo=self._transaction.has_all_undos))
 
 
 def _counted(calls: Counter[str]) -> str:

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from epochfence.agents.values.serialization import Shape, StoredValue
-from epochfence.calls.call_log import read
+from epochfence.calls.call_log import parse_json_object
 
 FORMAT = 4
 SHAPES = "@types"
@@ -52,7 +52,7 @@ class StoredArguments:
 
     @classmethod
     def of(cls, body: bytes | None) -> "StoredArguments":
-        logged = read(body)
+        logged = parse_json_object(body)
         stored = cls({name: form for name, form in logged.items() if not name.startswith("@")})
         stored.digests = {name: logged[name] for name in (UNLOGGED, OBJECT, ASKED) if name in logged}
         notes = logged.get(SHAPES, {})

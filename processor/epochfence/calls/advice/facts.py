@@ -7,11 +7,11 @@ single attempt in this process, it has everything needed and the log is not quer
 from collections.abc import Mapping
 from dataclasses import replace
 
-from epochfence.calls.advice.rules import CallFacts, ErrorSummary, GivenUp
-from epochfence.calls.call_log import CallLog, Opened, is_absent, kind_of, ref_of
+from epochfence.calls.advice.rules import AbortedState, AdviceInputs, ErrorSummary
+from epochfence.calls.call_log import CallLog, OpenedState, has_no_effect, parse_call_kind, to_call_ref
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Request, Services
-from epochfence.calls.run_state import Phase, Run
+from epochfence.calls.run_state import Run, RunPhase
 from epochfence.calls.tools import Tool
 from epochfence.calls.used_keys import has_earlier_effect
 from epochfence.clients.outcomes import Cancelled, Escalated, UnderWay
@@ -22,34 +22,38 @@ from epochfence.protocol.conventions.relations import KEY, LINEAGE, TRANSACTION
 from epochfence.protocol.conventions.tries import Ending, Tries, tries
 
 
-async def read_for_request(services: Services, request: Request, state: GivenUp, run: Run | None) -> CallFacts:
+async def load_request_inputs(
+    services: Services, request: Request, state: AbortedState, run: Run | None
+) -> AdviceInputs:
     """Load the call's inputs, and add what would happen if this caller repeated its request."""
-    facts = await read_for_call(services, request.tool, state, run)
+    inputs = await load_call_inputs(services, request.tool, state, run)
     if run is None:
-        facts = replace(facts, error=await _read_error(services.calls, state))
+        inputs = replace(inputs, error=await _read_error(services.call_log, state))
     if request.identity.is_key:
-        return replace(facts, joins_equal_call=True, reruns_if_absent=request.tool.lookup is not None)
+        return replace(inputs, deduplicates_repeats=True, reruns_if_no_effect=request.tool.lookup is not None)
     # Duplicates are only detected within one conversation and parent call, and a retry may have a different parent.
-    is_matched = request.tool.finishes and request.conversation is not None and request.outer is None
-    return replace(facts, joins_equal_call=is_matched, is_standalone=run is not None and _is_standalone(run))
+    is_deduplicated = request.tool.finishes and request.conversation is not None and request.outer is None
+    return replace(inputs, deduplicates_repeats=is_deduplicated, is_standalone=run is not None and _is_standalone(run))
 
 
-async def read_for_call(services: Services, tool: Tool, state: GivenUp, run: Run | None = None) -> CallFacts:
+async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, run: Run | None = None) -> AdviceInputs:
     """Load the inputs that are the same for every caller."""
     if state.reason == TAKEN_BACK:
-        return CallFacts()
+        return AdviceInputs()
     attempts = Tries()
     if tool.finishes:
-        attempts = await services.calls.ledger(tries(ref_of(state))).read_newest() or attempts
+        attempts = await services.call_log.ledger(tries(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
         can_undo = await _can_undo(services, tool, state, run)
-        is_found_absent = attempts.ending is Ending.ABSENT and not await _read_inner_calls(services.calls, state)
+        lookup_found_nothing = attempts.ending is Ending.ABSENT and not await _read_nested_calls(
+            services.call_log, state
+        )
     except LogError:
-        can_undo = is_found_absent = False  # the undo needs the same records, so it will be escalated
+        can_undo = lookup_found_nothing = False  # the undo needs the same records, so it will be escalated
     is_past_deadline = state.reason.startswith("deadline")
-    return CallFacts(
+    return AdviceInputs(
         can_undo=can_undo,
-        is_found_absent=is_found_absent,
+        lookup_found_nothing=lookup_found_nothing,
         has_used_all_attempts=tool.finishes and not tool.has_attempt_after(attempts.begun),
         is_rolled_back=attempts.ending is Ending.TAKEN_BACK,
         lands_within_ms=tool.settle_ms + (tool.linger_ms if is_past_deadline else tool.timeout_ms),
@@ -64,49 +68,53 @@ def _is_standalone(run: Run) -> bool:
     case `run.lineage` refers to that run.
     """
     has_one_attempt = not (run.tool.finishes or run.tool.idempotent)
-    return has_one_attempt and run.lineage.call_id == run.call_id and not run.has_inner_requests
+    return has_one_attempt and run.lineage.call_id == run.call_id and not run.has_nested_requests
 
 
-async def _can_undo(services: Services, tool: Tool, state: GivenUp, run: Run | None) -> bool:
-    calls = services.calls
-    tools = services.unfinished.tools
+async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Run | None) -> bool:
+    call_log = services.call_log
+    tools = services.open_calls.tools
     if run is not None and _is_standalone(run):
-        return run.phase is Phase.NOT_STARTED or (tool.undo is not None and not run.shares_uuid)
-    if tool.undo is None or is_absent(state) or isinstance(state, Escalated | UnderWay):
+        return run.phase is RunPhase.NOT_STARTED or (tool.undo is not None and not run.shares_uuid)
+    if tool.undo is None or has_no_effect(state) or isinstance(state, Escalated | UnderWay):
         return tool.undo is not None
-    labels = (await calls.tool_call(*ref_of(state))).labels
+    labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
     # The undo could also remove the effect of an expired call that had the same key.
-    if KEY in labels and await has_earlier_effect(calls, ref_of(state)):
+    if KEY in labels and await has_earlier_effect(call_log, to_call_ref(state)):
         return False
-    return await _can_undo_inner_calls(calls, tools, state, {state.call_id})
+    return await _can_undo_nested_calls(call_log, tools, state, {state.call_id})
 
 
-async def _read_inner_calls(calls: CallLog, outer: Opened) -> list[ledgers.InnerCallEntry]:
-    labels = (await calls.tool_call(*ref_of(outer))).labels
-    ledger = calls.ledger(ledgers.inner(labels.get(LINEAGE, str(ref_of(outer)))))
-    return [numbered.entry for numbered in await ledger.entries(await ledger.head())]
+async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.InnerCallEntry]:
+    labels = (await call_log.fetch_tool_call(*to_call_ref(parent))).labels
+    ledger = call_log.ledger(ledgers.inner(labels.get(LINEAGE, str(to_call_ref(parent)))))
+    return [record.entry for record in await ledger.read_records(await ledger.fetch_head())]
 
 
-async def _can_undo_inner_calls(calls: CallLog, tools: Mapping[str, Tool], outer: Opened, visited: set[str]) -> bool:
-    for inner in await _read_inner_calls(calls, outer):
+async def _can_undo_nested_calls(
+    call_log: CallLog, tools: Mapping[str, Tool], parent: OpenedState, visited: set[str]
+) -> bool:
+    for nested in await _read_nested_calls(call_log, parent):
         # A keyed call can have several parents, and can even be nested in itself.
-        if inner.call_id in visited:
+        if nested.call_id in visited:
             continue
-        visited.add(inner.call_id)
-        state = await calls.state(inner.call_id)
-        if isinstance(state, Cancelled) or is_absent(state):
+        visited.add(nested.call_id)
+        state = await call_log.fetch_state(nested.call_id)
+        if isinstance(state, Cancelled) or has_no_effect(state):
             continue
-        has_undo = kind_of(inner.call_id) == TRANSACTION or (inner.tool in tools and tools[inner.tool].undo is not None)
+        has_undo = parse_call_kind(nested.call_id) == TRANSACTION or (
+            nested.tool in tools and tools[nested.tool].undo is not None
+        )
         if not has_undo or isinstance(state, Escalated):
             return False
-        if state is not None and not await _can_undo_inner_calls(calls, tools, state, visited):
+        if state is not None and not await _can_undo_nested_calls(call_log, tools, state, visited):
             return False
     return True
 
 
-async def _read_error(calls: CallLog, state: GivenUp) -> ErrorSummary | None:
+async def _read_error(call_log: CallLog, state: AbortedState) -> ErrorSummary | None:
     """Read the tool error that aborted the call, or return None if it was aborted for another reason."""
     if not state.reason.startswith(remarks.ERROR):
         return None
-    detail = await calls.read_error_detail(state.call_id)
+    detail = await call_log.read_error_detail(state.call_id)
     return ErrorSummary(state.reason.removeprefix(remarks.ERROR), strip_advice(detail))

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.calls.call_log import is_absent
+from epochfence.calls.call_log import has_no_effect
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Kept, UnderWay
 from epochfence.protocol.conventions.remarks import ERROR
 
-GivenUp = Compensating | Compensated | Escalated
+AbortedState = Compensating | Compensated | Escalated
 
-_STOPPED_ON_PURPOSE = ("cancelled", "operator", TAKEN_BACK)
+_DELIBERATE_ABORT_REASONS = ("cancelled", "operator", TAKEN_BACK)
 
 
 class ErrorSummary(NamedTuple):
@@ -32,25 +32,25 @@ class ErrorSummary(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class CallFacts:
+class AdviceInputs:
     """What the advice depends on, apart from the call's state. The defaults are the most conservative values."""
 
     can_undo: bool = False
     """The call and every nested call that may have an effect have an undo."""
-    joins_equal_call: bool = False
+    deduplicates_repeats: bool = False
     """A repeat with the same arguments gets this call's outcome instead of causing a second effect."""
-    reruns_if_absent: bool = False
+    reruns_if_no_effect: bool = False
     """Such a repeat runs the tool if this call turns out to have had no effect."""
     is_standalone: bool = False
     """The call is a single attempt without nested calls, and a repeat would be a new request."""
-    is_found_absent: bool = False
+    lookup_found_nothing: bool = False
     """The final lookup of an `in_doubt="finish"` call found no effect. The log closes the call shortly after."""
     has_used_all_attempts: bool = False
     is_rolled_back: bool = False
     """A rollback stopped an `in_doubt="finish"` call. Its `reason` may still refer to an earlier failure."""
     is_restored: bool = False
     """The agent run that made the call was interrupted, either by a crash or by the user pressing Stop."""
-    is_ended_by_framework: bool = False
+    is_cancelled_by_framework: bool = False
     """The agent framework's own timeout or error cancelled the call, and the agent run continues."""
     lands_within_ms: int = 0
     """How long after the failure a request may still take effect. The final undo runs at the end of this period."""
@@ -59,7 +59,7 @@ class CallFacts:
     error: ErrorSummary | None = None
 
 
-class EffectStatus(Enum):
+class ReportedEffect(Enum):
     """The status of an aborted call's side effect, as reported to the caller."""
 
     ABSENT = auto()
@@ -70,7 +70,7 @@ class EffectStatus(Enum):
     KEPT = auto()
 
 
-NOT_DONE = (EffectStatus.ABSENT, EffectStatus.BEING_UNDONE)
+NOT_DONE = (ReportedEffect.ABSENT, ReportedEffect.BEING_UNDONE)
 """The statuses that are reported as "was not done"."""
 
 
@@ -86,37 +86,37 @@ class Advice(Enum):
     DO_NOT_REPEAT = auto()
 
 
-def classify_effect(state: GivenUp, facts: CallFacts) -> EffectStatus:
+def classify_effect(state: AbortedState, inputs: AdviceInputs) -> ReportedEffect:
     # Order matters: Kept is a subclass of Escalated, and UnderWay of Compensating.
     if isinstance(state, Kept):
-        return EffectStatus.KEPT
+        return ReportedEffect.KEPT
     if isinstance(state, Escalated):
-        return EffectStatus.ESCALATED
+        return ReportedEffect.ESCALATED
     if isinstance(state, UnderWay):
-        return EffectStatus.UNDER_WAY
-    if is_absent(state) or (facts.is_found_absent and isinstance(state, Compensating)):
-        return EffectStatus.ABSENT
-    if facts.can_undo or state.reason == TAKEN_BACK:
-        return EffectStatus.BEING_UNDONE
-    return EffectStatus.UNKNOWN
+        return ReportedEffect.UNDER_WAY
+    if has_no_effect(state) or (inputs.lookup_found_nothing and isinstance(state, Compensating)):
+        return ReportedEffect.ABSENT
+    if inputs.can_undo or state.reason == TAKEN_BACK:
+        return ReportedEffect.BEING_UNDONE
+    return ReportedEffect.UNKNOWN
 
 
-def choose_advice(state: GivenUp, facts: CallFacts) -> Advice:
-    effect = classify_effect(state, facts)
-    is_framework_timeout = state.reason == "cancelled" and facts.is_ended_by_framework
-    is_unwanted = (state.reason in _STOPPED_ON_PURPOSE or facts.is_rolled_back) and not is_framework_timeout
+def choose_advice(state: AbortedState, inputs: AdviceInputs) -> Advice:
+    effect = classify_effect(state, inputs)
+    is_framework_timeout = state.reason == "cancelled" and inputs.is_cancelled_by_framework
+    is_unwanted = (state.reason in _DELIBERATE_ABORT_REASONS or inputs.is_rolled_back) and not is_framework_timeout
     if effect in NOT_DONE:
         if is_unwanted:
             return Advice.RETRY_ONLY_IF_ASKED
-        if facts.has_used_all_attempts:
+        if inputs.has_used_all_attempts:
             return Advice.TRY_ANOTHER_WAY
-        return Advice.RETRY_IF_STILL_WANTED if facts.is_restored else Advice.RETRY
+        return Advice.RETRY_IF_STILL_WANTED if inputs.is_restored else Advice.RETRY
 
-    if is_unwanted or facts.has_used_all_attempts:
+    if is_unwanted or inputs.has_used_all_attempts:
         return Advice.DO_NOT_REPEAT
-    if not facts.joins_equal_call:
-        can_be_checked = effect is EffectStatus.UNKNOWN and facts.is_standalone and state.reason.startswith(ERROR)
+    if not inputs.deduplicates_repeats:
+        can_be_checked = effect is ReportedEffect.UNKNOWN and inputs.is_standalone and state.reason.startswith(ERROR)
         return Advice.CHECK_FIRST if can_be_checked else Advice.DO_NOT_REPEAT
-    if effect is EffectStatus.UNDER_WAY or (effect is EffectStatus.UNKNOWN and facts.reruns_if_absent):
+    if effect is ReportedEffect.UNDER_WAY or (effect is ReportedEffect.UNKNOWN and inputs.reruns_if_no_effect):
         return Advice.REPEAT_UNCHANGED
     return Advice.DO_NOT_REPEAT

@@ -11,10 +11,10 @@ import math
 
 from epochfence.calls.advice.rules import (
     NOT_DONE,
+    AbortedState,
     Advice,
-    CallFacts,
-    EffectStatus,
-    GivenUp,
+    AdviceInputs,
+    ReportedEffect,
     choose_advice,
     classify_effect,
 )
@@ -43,16 +43,16 @@ FLAGGED = "It is flagged for an operator."
 NO_FOLLOW_UP = "Nothing will wake you when it ends, so promise no follow-up."
 RETRY_WHEN_FREE = "You may call it again, which waits once more."
 
-_EFFECTS = {
-    EffectStatus.ABSENT: "Any partial or late effect has been undone.",
-    EffectStatus.BEING_UNDONE: "Any partial or late effect is being undone automatically, so do not undo it yourself.",
-    EffectStatus.UNDER_WAY: "Its outcome is not known yet.",
-    EffectStatus.UNKNOWN: "It may have taken effect or may still do so, and it cannot be undone automatically.",
-    EffectStatus.ESCALATED: f"It may have taken effect. {FLAGGED}",
-    EffectStatus.KEPT: "An operator has decided that its effect stays.",
+_EFFECT_MESSAGES = {
+    ReportedEffect.ABSENT: "Any partial or late effect has been undone.",
+    ReportedEffect.BEING_UNDONE: "Any partial or late effect is being undone automatically, so do not undo it yourself.",
+    ReportedEffect.UNDER_WAY: "Its outcome is not known yet.",
+    ReportedEffect.UNKNOWN: "It may have taken effect or may still do so, and it cannot be undone automatically.",
+    ReportedEffect.ESCALATED: f"It may have taken effect. {FLAGGED}",
+    ReportedEffect.KEPT: "An operator has decided that its effect stays.",
 }
-_FOUND_ABSENT = "It has been checked since, and no effect of it stands."
-_CAUSES = {
+_CHECKED_NO_EFFECT = "It has been checked since, and no effect of it stands."
+_CAUSE_MESSAGES = {
     "deadline": "it did not answer in time",
     "cancelled": "the request was cancelled",
     "operator": "an operator has ended it",
@@ -62,75 +62,75 @@ _CAUSES = {
 _LONG_WAIT_MS = 15_000
 
 
-def describe_failure(tool: str, state: GivenUp, facts: CallFacts, cause: str | None = None) -> str:
+def describe_failure(tool: str, state: AbortedState, inputs: AdviceInputs, cause: str | None = None) -> str:
     """Describe what happened and what is known about the effect. `cause` overrides the logged cause."""
     if state.reason == TAKEN_BACK:
         return describe_rollback(tool, state)
-    cause = cause or _describe_cause(state, facts)
-    effect = classify_effect(state, facts)
+    cause = cause or _describe_cause(state, inputs)
+    effect = classify_effect(state, inputs)
     if effect in NOT_DONE:
-        was_checked = effect is EffectStatus.ABSENT and (facts.is_found_absent or not facts.can_undo)
-        return f"{tool} was not done: {cause}. {_FOUND_ABSENT if was_checked else _EFFECTS[effect]}"
-    if effect is EffectStatus.KEPT:
-        return f"{tool} was given up: {cause}. {_EFFECTS[effect]}"
-    if facts.has_used_all_attempts:
+        was_checked = effect is ReportedEffect.ABSENT and (inputs.lookup_found_nothing or not inputs.can_undo)
+        return f"{tool} was not done: {cause}. {_CHECKED_NO_EFFECT if was_checked else _EFFECT_MESSAGES[effect]}"
+    if effect is ReportedEffect.KEPT:
+        return f"{tool} was given up: {cause}. {_EFFECT_MESSAGES[effect]}"
+    if inputs.has_used_all_attempts:
         cause += ", and no attempt is left"
-    elif effect is EffectStatus.UNDER_WAY:
-        return f"{tool} is still under way: so far {cause}. {_EFFECTS[effect]}"
-    return f"It is not known whether {tool} was done: {cause}. {_EFFECTS[effect]}"
+    elif effect is ReportedEffect.UNDER_WAY:
+        return f"{tool} is still under way: so far {cause}. {_EFFECT_MESSAGES[effect]}"
+    return f"It is not known whether {tool} was done: {cause}. {_EFFECT_MESSAGES[effect]}"
 
 
-def describe_advice(state: GivenUp, facts: CallFacts) -> str:
+def describe_advice(state: AbortedState, inputs: AdviceInputs) -> str:
     """Describe what the model can safely do next."""
-    advice = choose_advice(state, facts)
-    effect = classify_effect(state, facts)
+    advice = choose_advice(state, inputs)
+    effect = classify_effect(state, inputs)
     if advice is Advice.CHECK_FIRST:
-        delay = _format_duration(facts.lands_within_ms)
+        delay = _format_duration(inputs.lands_within_ms)
         return f"{ADVICE[advice]} {delay} or more after this failure. Other work can go on."
-    if effect is EffectStatus.UNDER_WAY:
+    if effect is ReportedEffect.UNDER_WAY:
         return f"{ADVICE[advice]} {NO_FOLLOW_UP}"
-    if effect is EffectStatus.BEING_UNDONE and advice in (Advice.RETRY, Advice.RETRY_IF_STILL_WANTED):
-        return f"{ADVICE[advice]} {_describe_wait(state, facts)}".rstrip()
+    if effect is ReportedEffect.BEING_UNDONE and advice in (Advice.RETRY, Advice.RETRY_IF_STILL_WANTED):
+        return f"{ADVICE[advice]} {_describe_wait(state, inputs)}".rstrip()
     return ADVICE[advice]
 
 
-def describe_rollback(call: str, undo: object) -> str:
+def describe_rollback(call_name: str, undo_state: object) -> str:
     """Describe a call that succeeded and was then rolled back."""
-    if isinstance(undo, Kept):
-        return f"{call} was done and was to be taken back, but an operator has decided that its effect stays."
-    if isinstance(undo, Escalated):
-        return f"{call} was done and could not be taken back. {FLAGGED}"
-    is_gone = isinstance(undo, Compensated) and not undo.unsettled
-    return f"{call} was done and then taken back. Its effect {'has been' if is_gone else 'is being'} undone."
+    if isinstance(undo_state, Kept):
+        return f"{call_name} was done and was to be taken back, but an operator has decided that its effect stays."
+    if isinstance(undo_state, Escalated):
+        return f"{call_name} was done and could not be taken back. {FLAGGED}"
+    is_undone = isinstance(undo_state, Compensated) and not undo_state.unsettled
+    return f"{call_name} was done and then taken back. Its effect {'has been' if is_undone else 'is being'} undone."
 
 
-def cut_after_cause(message: str) -> str:
+def truncate_after_cause(message: str) -> str:
     """Strip the effect and advice from a nested call's error message, since they do not apply to its parent."""
-    for sentence in (*_EFFECTS.values(), _FOUND_ABSENT, *ADVICE.values(), RETRY_WHEN_FREE):
+    for sentence in (*_EFFECT_MESSAGES.values(), _CHECKED_NO_EFFECT, *ADVICE.values(), RETRY_WHEN_FREE):
         message = message.partition(f". {sentence}")[0]
     return message
 
 
-def _describe_cause(state: GivenUp, facts: CallFacts) -> str:
+def _describe_cause(state: AbortedState, inputs: AdviceInputs) -> str:
     kind = state.reason.partition(": ")[0]
     # If lookups or retries ran out of time after an error, the logged reason is "deadline". Still report the error.
-    if facts.error is not None and kind in ("error", "deadline", "unknown"):
-        return f"it failed ({': '.join(filter(None, facts.error))})"
+    if inputs.error is not None and kind in ("error", "deadline", "unknown"):
+        return f"it failed ({': '.join(filter(None, inputs.error))})"
     if kind == "error":
         return f"it failed ({state.reason.removeprefix(ERROR)})"
-    if kind == "cancelled" and facts.is_ended_by_framework:
+    if kind == "cancelled" and inputs.is_cancelled_by_framework:
         return "the program stopped waiting for it"
-    return _CAUSES.get(kind, "it was interrupted")
+    return _CAUSE_MESSAGES.get(kind, "it was interrupted")
 
 
-def _describe_wait(state: GivenUp, facts: CallFacts) -> str:
-    duration = _format_duration(facts.lands_within_ms)
+def _describe_wait(state: AbortedState, inputs: AdviceInputs) -> str:
+    duration = _format_duration(inputs.lands_within_ms)
     if not state.reason.startswith(ERROR):
         duration += ", or longer if the first request still runs"
     wait = f"A retry with the same arguments waits for the undo, which can take {duration}."
-    if facts.lands_within_ms > facts.wait_timeout_ms:
+    if inputs.lands_within_ms > inputs.wait_timeout_ms:
         return f"{wait} If it is turned away before then, it has no effect and can be sent again."
-    return wait if facts.lands_within_ms >= _LONG_WAIT_MS else ""
+    return wait if inputs.lands_within_ms >= _LONG_WAIT_MS else ""
 
 
 def _format_duration(duration_ms: int) -> str:

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class Fate(Enum):
+class EffectStatus(Enum):
     """What is known about the effect of a call."""
 
     RUNNING = auto()
@@ -24,13 +24,13 @@ class RepeatAction(Enum):
     RUN = auto()
     REPLAY = auto()
     WAIT = auto()
-    REFUSE = auto()
+    REJECT = auto()
 
 
-class Repeat(NamedTuple):
+class RepeatedCall(NamedTuple):
     """How a repeated call relates to the original."""
 
-    fate: Fate
+    original_status: EffectStatus
     is_same_account: bool
     has_write_between: bool
     is_idempotent: bool
@@ -41,8 +41,10 @@ class Repeat(NamedTuple):
 
     @property
     def action(self) -> RepeatAction:
-        if self.fate is Fate.FAILED or (self.fate is Fate.UNKNOWN and self.is_idempotent):
+        if self.original_status is EffectStatus.FAILED or (
+            self.original_status is EffectStatus.UNKNOWN and self.is_idempotent
+        ):
             return RepeatAction.RUN
-        if self.fate is Fate.UNKNOWN or not self.is_retry:
-            return RepeatAction.REFUSE
-        return RepeatAction.REPLAY if self.fate is Fate.SUCCEEDED else RepeatAction.WAIT
+        if self.original_status is EffectStatus.UNKNOWN or not self.is_retry:
+            return RepeatAction.REJECT
+        return RepeatAction.REPLAY if self.original_status is EffectStatus.SUCCEEDED else RepeatAction.WAIT

@@ -13,115 +13,123 @@ from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.tries_ledger import Reading, TriesLedger
+from epochfence.calls.finishing.tries_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.run_state import Run
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.tries import Tries
 from epochfence.system.lazy_timer import LazyTimer
 
-_SHORTEST_LEASE_MS = 2_000
-_TAKEOVER_LEASE_MS = 4_000
-_LEASES_IN_A_TIMEOUT = 4
-_LEASES_IN_AN_AGE = 8
+_MIN_FINISHING_LEASE_MS = 2_000
+_MAX_TAKEOVER_LEASE_MS = 4_000
+_LEASES_PER_TIMEOUT = 4
+_AGE_TO_LEASE_RATIO = 8
 
 
-def lease_ms(timeout_ms: int, *, finishes: bool) -> int:
+def lease_duration_ms(timeout_ms: int, *, finishes: bool) -> int:
     """Return the lease duration. It is short for a call that is undone at its deadline, to leave time for a retry."""
     if finishes:
-        return max(timeout_ms, _SHORTEST_LEASE_MS)
-    return min(max(timeout_ms // _LEASES_IN_A_TIMEOUT, 100), _TAKEOVER_LEASE_MS)
+        return max(timeout_ms, _MIN_FINISHING_LEASE_MS)
+    return min(max(timeout_ms // _LEASES_PER_TIMEOUT, 100), _MAX_TAKEOVER_LEASE_MS)
 
 
-class Lease:
+class AttemptLease:
     """The lease for one attempt of `run`. It is renewed in the background inside `async with`."""
 
-    def __init__(self, calls: CallLog, ledger: TriesLedger, run: Run) -> None:
-        self._calls = calls
+    def __init__(self, call_log: CallLog, ledger: AttemptLedger, run: Run) -> None:
+        self._call_log = call_log
         self._ledger = ledger
         self._run = run
-        self._length_ms = lease_ms(run.tool.timeout_ms, finishes=ledger.finishes)
-        self._first_renewal: LazyTimer | None = None
-        self._renewing: asyncio.Task[None] | None = None
+        self._duration_ms = lease_duration_ms(run.tool.timeout_ms, finishes=ledger.finishes)
+        self._first_renewal_timer: LazyTimer | None = None
+        self._renewal_task: asyncio.Task[None] | None = None
 
-    async def take_first(self) -> bool:
+    async def acquire_first(self) -> bool:
         """Record the lease of a first attempt that starts late. Return False if another process has taken over."""
-        tries = await self._renew(self._length_ms)
-        return tries.begun == 1 and tries.ending is None
+        attempts = await self._renew(self._duration_ms)
+        return attempts.begun == 1 and attempts.ending is None
 
-    async def extend_for_request(self, number: int) -> bool:
+    async def extend_for_request(self, attempt_number: int) -> bool:
         """Restart the attempt's timeout before it resends. Return False if another process has taken over."""
-        asked_s = asyncio.get_running_loop().time()
-        until_ms = self._calls.now_ms() + self._length_ms
-        self._run.restart(self._run.tool.longest_ms / 1000)
-        tries = await self._renew(self._length_ms)
-        return tries.begun == number and tries.ending is None and self._is_confirmed_in_time(asked_s, until_ms)
+        requested_at_s = asyncio.get_running_loop().time()
+        expires_ms = self._call_log.now_ms() + self._duration_ms
+        self._run.restart_timeout(self._run.tool.longest_ms / 1000)
+        attempts = await self._renew(self._duration_ms)
+        return (
+            attempts.begun == attempt_number
+            and attempts.ending is None
+            and self._is_confirmed_in_time(requested_at_s, expires_ms)
+        )
 
-    async def take_next(self, reading: Reading) -> Reading | None:
+    async def acquire_next(self, snapshot: AttemptSnapshot) -> AttemptSnapshot | None:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
         tool = self._run.tool
-        asked_s = asyncio.get_running_loop().time()
-        until_ms = self._calls.now_ms() + self._length_ms
-        self._run.restart(tool.longest_ms / 1000)
-        begun = self._with_request(rules.begin_try(reading.tries, until_ms, tool.settle_ms), self._length_ms)
-        if not await self._ledger.replace(reading, begun):
+        requested_at_s = asyncio.get_running_loop().time()
+        expires_ms = self._call_log.now_ms() + self._duration_ms
+        self._run.restart_timeout(tool.longest_ms / 1000)
+        updated = self._with_landing_time(
+            rules.start_attempt(snapshot.attempts, expires_ms, tool.settle_ms), self._duration_ms
+        )
+        if not await self._ledger.compare_and_set(snapshot, updated):
             return None
-        if not self._is_confirmed_in_time(asked_s, until_ms):
+        if not self._is_confirmed_in_time(requested_at_s, expires_ms):
             # This process stalled, so another one may have taken over.
             return None
-        return Reading(begun, reading.entries + 1)
+        return AttemptSnapshot(updated, snapshot.entry_count + 1)
 
-    def _is_confirmed_in_time(self, asked_s: float, until_ms: int) -> bool:
+    def _is_confirmed_in_time(self, requested_at_s: float, expires_ms: int) -> bool:
         """Whether the lease was still valid when the log confirmed it.
 
         The local estimate of the log's clock lags if every response so far was slow, so check elapsed local time too.
         """
-        waited_ms = (asyncio.get_running_loop().time() - asked_s) * 1000
-        return self._calls.now_ms() < until_ms and waited_ms < max(self._length_ms, self._run.tool.timeout_ms)
+        waited_ms = (asyncio.get_running_loop().time() - requested_at_s) * 1000
+        return self._call_log.now_ms() < expires_ms and waited_ms < max(self._duration_ms, self._run.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
         due_s = self._run.deadline_s
         if not self._ledger.finishes:
             # Renew halfway through the lease.
-            due_s = asyncio.get_running_loop().time() + self._length_ms / 2_000
-        self._first_renewal = LazyTimer(due_s, self._begin_renewals)
+            due_s = asyncio.get_running_loop().time() + self._duration_ms / 2_000
+        self._first_renewal_timer = LazyTimer(due_s, self._start_renewals)
 
     async def __aexit__(self, *_: object) -> None:
         await self.stop_renewing()
 
     async def stop_renewing(self) -> None:
         """Stop renewing. A renewal that is already in flight only makes others wait for one more lease period."""
-        if self._first_renewal is not None:
-            self._first_renewal.cancel()
-            self._first_renewal = None
-        if self._renewing is not None:
-            self._renewing.cancel()
-            await asyncio.wait([self._renewing])
+        if self._first_renewal_timer is not None:
+            self._first_renewal_timer.cancel()
+            self._first_renewal_timer = None
+        if self._renewal_task is not None:
+            self._renewal_task.cancel()
+            await asyncio.wait([self._renewal_task])
 
-    def _begin_renewals(self) -> None:
-        self._renewing = asyncio.create_task(self._keep_renewing())
+    def _start_renewals(self) -> None:
+        self._renewal_task = asyncio.create_task(self._renew_periodically())
 
-    async def _keep_renewing(self) -> None:
+    async def _renew_periodically(self) -> None:
         """Renew at half-life. Leases grow with the attempt's age, so a tool that hangs for days writes few entries."""
-        began_ms = self._calls.now_ms()
-        while self._calls.has_ledgers:
-            length_ms = max(self._length_ms, (self._calls.now_ms() - began_ms) // _LEASES_IN_AN_AGE)
+        started_ms = self._call_log.now_ms()
+        while self._call_log.has_ledgers:
+            duration_ms = max(self._duration_ms, (self._call_log.now_ms() - started_ms) // _AGE_TO_LEASE_RATIO)
             with suppress(ClusterError):
-                if (await self._renew(length_ms)).ending is not None:
+                if (await self._renew(duration_ms)).ending is not None:
                     return
-            await asyncio.sleep(length_ms / 2_000)
+            await asyncio.sleep(duration_ms / 2_000)
 
-    async def _renew(self, length_ms: int) -> Tries:
-        until_ms = self._calls.now_ms() + length_ms
-        return await self._ledger.change(
-            lambda tries: self._with_request(rules.renew_lease(tries, until_ms), length_ms)
+    async def _renew(self, duration_ms: int) -> Tries:
+        expires_ms = self._call_log.now_ms() + duration_ms
+        return await self._ledger.update(
+            lambda attempts: self._with_landing_time(rules.renew_lease(attempts, expires_ms), duration_ms)
         )
 
-    def _with_request(self, tries: Tries, length_ms: int) -> Tries:
+    def _with_landing_time(self, attempts: Tries, duration_ms: int) -> Tries:
         """Add the latest time at which this attempt's request can take effect at the backend.
 
         A finishing call does not need this, because its lease already covers its whole timeout.
         """
         if self._ledger.finishes:
-            return tries
-        left_s = self._run.latest_deadline_s(length_ms / 1000) - asyncio.get_running_loop().time()
-        return rules.expect_request(tries, self._calls.now_ms() + round(left_s * 1000) + self._run.tool.settle_ms)
+            return attempts
+        remaining_s = self._run.latest_deadline_s(duration_ms / 1000) - asyncio.get_running_loop().time()
+        return rules.extend_landing_time(
+            attempts, self._call_log.now_ms() + round(remaining_s * 1000) + self._run.tool.settle_ms
+        )

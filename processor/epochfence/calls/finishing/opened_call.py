@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.rules import Doubt, FinishOptions
-from epochfence.calls.finishing.tries_ledger import TriesLedger
-from epochfence.calls.large_answers import fitted_answer
+from epochfence.calls.finishing.rules import FinishingInputs, FinishOptions
+from epochfence.calls.finishing.tries_ledger import AttemptLedger
+from epochfence.calls.large_answers import replace_if_oversized
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import NoAnswer
@@ -33,12 +33,12 @@ from epochfence.system.backoff import backoff
 
 log = Log()
 
-_FIRST_PAUSE_MS = 100
-_LONGEST_PAUSE_MS = 5_000
-_LOOKS_IN_A_DOUBT = 10
+_INITIAL_BACKOFF_MS = 100
+_MAX_BACKOFF_MS = 5_000
+_MIN_LOOKUPS = 10
 """The backoff is capped so that this many lookups fit into `timeout + settle`."""
-_SHORTEST_LOOKUP_MS = 30_000
-_ANSWERS = "finishing"
+_MIN_LOOKUP_TIMEOUT_MS = 30_000
+_SUCCESS_EXECUTION_ID = "finishing"
 """Shared by all successes, so that the processor treats a second result as a duplicate and dispatches no undo."""
 
 
@@ -46,10 +46,10 @@ _ANSWERS = "finishing"
 class OpenedCall:
     """A handle on a call that has been opened in the log. The call may have closed since."""
 
-    calls: CallLog
+    call_log: CallLog
     tool: Tool
     ref: CallRef
-    ledger: TriesLedger
+    ledger: AttemptLedger
     has_resources: bool
 
     @property
@@ -60,17 +60,17 @@ class OpenedCall:
         """Read the call's resource claims and saved state. Return None if it has resources but has not started."""
         if not self.has_resources:
             return StartEntry({})
-        return await self.calls.ledger(ledgers.start(self.ref)).read_newest()
+        return await self.call_log.ledger(ledgers.start(self.ref)).fetch_newest_entry()
 
-    async def send_answer(self, answer: bytes, by: FinishedBy | None, *, is_resent: bool = False) -> None:
+    async def send_success(self, result: bytes, finished_by: FinishedBy | None, *, is_resent: bool = False) -> None:
         """Send the tool's result to the log. `finished_by` is None if it arrived on time.
 
         If the result is too large and the tool has no placeholder for it, forward recovery is abandoned.
         """
-        why = "" if by is None else finished_why(by, is_resent=is_resent)
-        answer = await fitted_answer(self.calls, self.tool, answer)
+        reason = "" if finished_by is None else finished_why(finished_by, is_resent=is_resent)
+        result = await replace_if_oversized(self.call_log, self.tool, result)
         try:
-            decision = await self._send(Outcome.SUCCESS, answer, why, _ANSWERS)
+            decision = await self._send(Outcome.SUCCESS, result, reason, _SUCCESS_EXECUTION_ID)
         except TooLargeError as error:
             log.warning("an answer could not be sent", call_id=self.ref.call_id, why=str(error))
         else:
@@ -89,83 +89,86 @@ class OpenedCall:
                 return
         await self._send(Outcome.FAILURE, None, "", new_id())
 
-    async def send_unknown(self, why: str) -> None:
+    async def send_unknown(self, reason: str) -> None:
         """Report that the outcome is unknown. This fences the call, which dispatches its compensation."""
-        await self._send(Outcome.UNKNOWN, None, why, new_id())
+        await self._send(Outcome.UNKNOWN, None, reason, new_id())
 
-    async def drop(self, why: str) -> None:
+    async def drop(self, reason: str) -> None:
         """Stop forward recovery, so that the call is undone or escalated."""
-        tries = await retry(partial(self.ledger.end, Ending.DROPPED))
-        if tries.ending is not Ending.KEPT:
-            await self.send_unknown(why)
+        attempts = await retry(partial(self.ledger.set_outcome, Ending.DROPPED))
+        if attempts.ending is not Ending.KEPT:
+            await self.send_unknown(reason)
 
-    async def _send(self, outcome: Outcome, payload: bytes | None, why: str, execution_id: str) -> Decision:
+    async def _send(self, outcome: Outcome, payload: bytes | None, reason: str, execution_id: str) -> Decision:
         """Send a Result event. All attempts use epoch 1, so a result commits only while the call is not yet fenced."""
-        calls = self.calls
+        call_log = self.call_log
         call_id, incarnation = self.ref
-        now_ms = calls.connection.now_ms()
-        result = Result(new_id(why), call_id, 1, incarnation, execution_id, outcome, payload, calls.source, now_ms)
-        with calls.connection.watch(call_id) as watch:
-            found = await retry(partial(ask, calls.connection, watch, result, calls.answer_timeout_ms))
-        return found.decision
+        now_ms = call_log.connection.now_ms()
+        event = Result(new_id(reason), call_id, 1, incarnation, execution_id, outcome, payload, call_log.source, now_ms)
+        with call_log.connection.watch(call_id) as watch:
+            committed = await retry(partial(ask, call_log.connection, watch, event, call_log.answer_timeout_ms))
+        return committed.decision
 
 
 def finish_options(tool: Tool) -> FinishOptions:
     return FinishOptions(tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms)
 
 
-def pause_ms(tool: Tool, earlier_pauses: int) -> int:
+def compute_backoff_ms(tool: Tool, retry_count: int) -> int:
     """Return the exponential backoff before the next lookup or attempt."""
-    longest_ms = min((tool.timeout_ms + tool.settle_ms) // _LOOKS_IN_A_DOUBT, _LONGEST_PAUSE_MS)
-    return backoff(earlier_pauses, _FIRST_PAUSE_MS, max(longest_ms, _FIRST_PAUSE_MS))
+    max_backoff_ms = min((tool.timeout_ms + tool.settle_ms) // _MIN_LOOKUPS, _MAX_BACKOFF_MS)
+    return backoff(retry_count, _INITIAL_BACKOFF_MS, max(max_backoff_ms, _INITIAL_BACKOFF_MS))
 
 
-def retry_delay_ms(call: OpenedCall, requests: int, retry_after_ms: int | None) -> int:
+def retry_delay_ms(call: OpenedCall, request_count: int, retry_after_ms: int | None) -> int:
     """Return the longer of the backoff and `Retry-After`, with jitter.
 
     The jitter is derived from the call's id, which spreads out calls that fail together and keeps seeded tests
     deterministic.
     """
-    backoff_ms = pause_ms(call.tool, requests)
-    jitter_ms = zlib.crc32(f"{call.ref} {requests}".encode()) % (backoff_ms // 2)
+    backoff_ms = compute_backoff_ms(call.tool, request_count)
+    jitter_ms = zlib.crc32(f"{call.ref} {request_count}".encode()) % (backoff_ms // 2)
     return max(backoff_ms - jitter_ms, (retry_after_ms or 0) + jitter_ms)
 
 
-class Lookups:
+class LookupRunner:
     """Runs a call's `lookup` and tracks its timing for `rules.next_step`."""
 
-    def __init__(self, calls: CallLog, tool: Tool) -> None:
-        self._calls = calls
+    def __init__(self, call_log: CallLog, tool: Tool) -> None:
+        self._call_log = call_log
         self._tool = tool
         self._count = 0
-        self._next_ms = 0
-        self._asked_ms = 0
-        self._found_nothing_ms = 0
+        self._next_lookup_ms = 0
+        self._last_lookup_ms = 0
+        self._last_empty_lookup_ms = 0
 
-    def begin_at(self, at_ms: int) -> None:
+    def schedule_at(self, at_ms: int) -> None:
         """Schedule the next lookup and reset the backoff."""
-        self._next_ms = at_ms
+        self._next_lookup_ms = at_ms
         self._count = 0
 
-    def added_to(self, doubt: Doubt) -> Doubt:
+    def with_lookup_times(self, inputs: FinishingInputs) -> FinishingInputs:
         return replace(
-            doubt, look_at_ms=self._next_ms, asked_ms=self._asked_ms, found_nothing_ms=self._found_nothing_ms
+            inputs,
+            next_lookup_ms=self._next_lookup_ms,
+            last_lookup_ms=self._last_lookup_ms,
+            last_empty_lookup_ms=self._last_empty_lookup_ms,
         )
 
-    async def ask(self, effect: Effect, tries_begun: int) -> bytes | None:
+    async def run(self, effect: Effect, attempt_count: int) -> bytes | None:
         """Return the call's result, or None if the backend shows no effect. Errors from `lookup` propagate.
 
         NoEffect propagates only if it is conclusive: a refused retry says nothing about earlier attempts.
         """
         assert self._tool.lookup is not None
-        self._asked_ms = self._calls.now_ms()
+        self._last_lookup_ms = self._call_log.now_ms()
         try:
-            async with timeout(max(self._tool.timeout_ms, _SHORTEST_LOOKUP_MS) / 1000):
-                answer = await self._tool.lookup(effect)
+            async with timeout(max(self._tool.timeout_ms, _MIN_LOOKUP_TIMEOUT_MS) / 1000):
+                result = await self._tool.lookup(effect)
         except NoEffect:
-            if tries_begun == 1 or not self._tool.idempotent:
+            if attempt_count == 1 or not self._tool.idempotent:
                 raise
-            answer = None
+            result = None
         except NoAnswer:
             raise
         except Exception as error:
@@ -174,8 +177,8 @@ class Lookups:
             )
             raise
         finally:
-            self._next_ms = self._calls.now_ms() + pause_ms(self._tool, self._count)
+            self._next_lookup_ms = self._call_log.now_ms() + compute_backoff_ms(self._tool, self._count)
             self._count += 1
-        if answer is None:
-            self._found_nothing_ms = self._asked_ms
-        return answer
+        if result is None:
+            self._last_empty_lookup_ms = self._last_lookup_ms
+        return result

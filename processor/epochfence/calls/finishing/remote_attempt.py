@@ -9,10 +9,10 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 
-from epochfence.calls.call_log import CallLog, ref_of
+from epochfence.calls.call_log import CallLog, to_call_ref
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.opened_call import OpenedCall
-from epochfence.calls.finishing.tries_ledger import TriesLedger
+from epochfence.calls.finishing.tries_ledger import AttemptLedger
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry
@@ -27,39 +27,39 @@ from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
 
 
-async def end_dead_try(calls: CallLog, tool: Tool, permit: Permit) -> None:
+async def release_dead_attempt(call_log: CallLog, tool: Tool, permit: Permit) -> None:
     """Release the lease of an attempt whose process has exited, so that reconciliation starts immediately."""
-    lands_until_ms = calls.now_ms() + tool.timeout_ms + tool.settle_ms
-    ledger = TriesLedger(calls, ref_of(permit), Tries())
-    await ledger.change(partial(rules.end_try, number=1, lands_until_ms=lands_until_ms))
+    lands_until_ms = call_log.now_ms() + tool.timeout_ms + tool.settle_ms
+    ledger = AttemptLedger(call_log, to_call_ref(permit), Tries())
+    await ledger.update(partial(rules.end_attempt, attempt_number=1, lands_until_ms=lands_until_ms))
 
 
-async def report_late_end(calls: CallLog, run: Run, tool_end: Awaitable[bytes]) -> None:
+async def report_late_outcome(call_log: CallLog, run: Run, tool_result: Awaitable[bytes]) -> None:
     """Wait for a late result or NoEffect error and report it. Either one closes an escalated call."""
-    end: bytes | NoEffect | None = None
+    outcome: bytes | NoEffect | None = None
     # After any other error the outcome is still unknown, so there is nothing to report.
     with suppress(Exception):
         try:
-            end = await tool_end
+            outcome = await tool_result
         except NoEffect as refusal:
-            end = refusal
+            outcome = refusal
     if run.task is not None:
         await asyncio.wait([run.task])
     ref = CallRef(run.call_id, run.incarnation)
-    call = OpenedCall(calls, run.tool, ref, TriesLedger(calls, ref, Tries()), bool(run.resources))
-    if isinstance(end, bytes):
-        await call.send_answer(end, FinishedBy.LATE_ANSWER)
-    elif end is not None:
-        await retry(partial(_close_as_refused, call, end))
+    call = OpenedCall(call_log, run.tool, ref, AttemptLedger(call_log, ref, Tries()), bool(run.resources))
+    if isinstance(outcome, bytes):
+        await call.send_success(outcome, FinishedBy.LATE_ANSWER)
+    elif outcome is not None:
+        await retry(partial(_close_as_refused, call, outcome))
 
 
 async def _close_as_refused(call: OpenedCall, refusal: NoEffect) -> None:
     """Record the definite failure. If the call is escalated, start a new epoch so that its compensation closes it."""
-    calls = call.calls
-    await call.ledger.change(partial(rules.refuse, number=1))
+    call_log = call.call_log
+    await call.ledger.update(partial(rules.mark_refused, attempt_number=1))
     await call.send_refusal(refusal.payload)
-    state = await calls.state(call.ref.call_id)
+    state = await call_log.fetch_state(call.ref.call_id)
     if isinstance(state, Escalated) and not isinstance(state, Kept):
-        epoch = state.call_id, state.epoch, state.incarnation
-        sender = calls.source, calls.connection.now_ms()
-        await calls.connection.append(Timeout(new_id(Why.LATE_ANSWER), *epoch, Cause.OPERATOR, *sender))
+        call_fields = state.call_id, state.epoch, state.incarnation
+        sender_fields = call_log.source, call_log.connection.now_ms()
+        await call_log.connection.append(Timeout(new_id(Why.LATE_ANSWER), *call_fields, Cause.OPERATOR, *sender_fields))

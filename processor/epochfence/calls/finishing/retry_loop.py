@@ -15,18 +15,18 @@ from collections.abc import Coroutine
 from typing import Any
 
 from epochfence.call_view.progress import cancels
-from epochfence.calls.call_log import Standing, is_over, known
+from epochfence.calls.call_log import CallState, is_settled, require_known
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.attempt import Attempt, report_refusal
-from epochfence.calls.finishing.lease import Lease
-from epochfence.calls.finishing.opened_call import Lookups, OpenedCall
-from epochfence.calls.finishing.retry_rules import Reaction
-from epochfence.calls.finishing.rules import Doubt, NextAction
-from epochfence.calls.finishing.tries_ledger import Reading, TriesLedger, first_try
+from epochfence.calls.finishing.attempt import FinishingAttempt, report_refusal
+from epochfence.calls.finishing.lease import AttemptLease
+from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
+from epochfence.calls.finishing.retry_rules import FailureAction
+from epochfence.calls.finishing.rules import FinishingAction, FinishingInputs
+from epochfence.calls.finishing.tries_ledger import AttemptLedger, AttemptSnapshot, initial_attempts
 from epochfence.calls.prerequisites import Prerequisites
-from epochfence.calls.request import Outcome, Request, Services
-from epochfence.calls.resources import Free
-from epochfence.calls.run_state import Phase, Run, RunEvent, RunningCall, effect_of
+from epochfence.calls.request import Request, RunOutcome, Services
+from epochfence.calls.resources import FreeResource
+from epochfence.calls.run_state import Run, RunEvent, RunningCall, RunPhase, build_lookup_effect
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Permit, UnderWay
@@ -43,7 +43,7 @@ from epochfence.protocol.vocabulary import Cause
 from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 from epochfence.system.bulkhead import Slot
 
-_ENDINGS = {NextAction.CLOSE: Ending.ABSENT, NextAction.UNDO: Ending.DROPPED}
+_OUTCOME_BY_ACTION = {FinishingAction.CLOSE: Ending.ABSENT, FinishingAction.UNDO: Ending.DROPPED}
 _NEVER_MS = 2**62
 
 
@@ -59,260 +59,274 @@ class RetryLoop:
         services: Services,
         request: Request,
         prerequisites: Prerequisites,
-        opening: ToolCall,
+        tool_call: ToolCall,
         run: Run,
         history: CallHistory,
     ) -> None:
         ref = CallRef(run.call_id, run.incarnation)
-        timeout_ms, _ = run.tool.timeouts_of(opening.timeout_ms)
-        ledger = TriesLedger(services.calls, ref, first_try(services.opened_ms(run.call_id), timeout_ms))
-        call = OpenedCall(services.calls, run.tool, ref, ledger, CLAIMS in opening.labels)
+        timeout_ms, _ = run.tool.timeouts_of(tool_call.timeout_ms)
+        ledger = AttemptLedger(
+            services.call_log, ref, initial_attempts(services.get_opened_ms(run.call_id), timeout_ms)
+        )
+        call = OpenedCall(services.call_log, run.tool, ref, ledger, CLAIMS in tool_call.labels)
         self._services = services
         self._request = request
         self._prerequisites = prerequisites
         self._call = call
-        self._opening = opening
+        self._tool_call = tool_call
         self.run = run
         self._history = history
         self._loop = asyncio.get_running_loop()
-        self._unpaused_until_s = self._loop.time() + call.tool.longest_ms / 1000
-        self._lookups = Lookups(call.calls, call.tool)
-        self._reading = Reading(call.ledger.first, 0)
-        self._may_try = True
+        self._base_deadline_s = self._loop.time() + call.tool.longest_ms / 1000
+        self._lookups = LookupRunner(call.call_log, call.tool)
+        self._snapshot = AttemptSnapshot(call.ledger.initial, 0)
+        self._can_retry = True
         self._has_started = not call.has_resources
-        self._before: bytes | None = None
-        self._newest_try: Attempt | None = None
-        self._try_at_ms = 0
-        self._has_overtaken = False
+        self._before_state: bytes | None = None
+        self._latest_attempt: FinishingAttempt | None = None
+        self._retry_at_ms = 0
+        self._overlaps_other_attempt = False
         """This caller started an attempt while another process held a lease. That process may still succeed."""
-        self._has_answer = False
+        self._has_result = False
         self._is_cancelled = False
         self._next_slot: Slot | None = None
         """The slot for a retry that is due."""
-        self._pause: TimeLimit | None = None
+        self._wait_timeout: TimeLimit | None = None
         """The timeout of the current wait. `_wake` expires it early."""
 
     # ---- caller interface --------------------------------------------------------------------------------------------
 
-    def begin_first_try(self, free: list[Free], *, is_delayed: bool) -> None:
+    def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool of a call that this caller opened. A delayed start must record its lease explicitly."""
         self._has_started = True
-        self._spawn_try(self._first_try(free, is_delayed=is_delayed), self._prerequisites.waiting.hand_over_slot())
+        self._spawn_attempt(
+            self._run_first_attempt(free_resources, is_delayed=is_delayed),
+            self._prerequisites.admission.hand_over_slot(),
+        )
 
-    async def join(self) -> Outcome:
+    async def join(self) -> RunOutcome:
         """Wait for a call that another request opened.
 
         If the call is just a duplicate of an earlier one, close it here, in case its opener died before doing so.
         """
-        self._prerequisites.waiting.free_slot()
-        self._may_try &= self._has_logged_arguments
-        refusal = await self._prerequisites.refusal_of_opener(self.run.call_id)
+        self._prerequisites.admission.release_slot()
+        self._can_retry &= self._matches_logged_arguments
+        refusal = await self._prerequisites.infer_opener_redirect(self.run.call_id)
         if refusal is not None:
-            await report_refusal(self._services, self._call, self._running_call(1), refusal)
-        calls = self._call.calls
-        asked = question(self.run.call_id, calls.source, calls.connection.now_ms())
-        return await self.wait(known(await self._history.ask(asked, calls.answer_timeout_ms)))
+            await report_refusal(self._services, self._call, self._build_running_call(1), refusal)
+        call_log = self._call.call_log
+        query = question(self.run.call_id, call_log.source, call_log.connection.now_ms())
+        return await self.wait(require_known(await self._history.ask(query, call_log.answer_timeout_ms)))
 
-    def stop_trying(self) -> None:
+    def stop_retrying(self) -> None:
         """Start no more attempts, because the caller was cancelled. The call itself continues."""
-        self._may_try = False
+        self._can_retry = False
         self.run.has_lost_caller = True
 
     def stop_waiting(self) -> None:
         """Stop waiting now, as if `max_timeout` had expired."""
-        self._unpaused_until_s = -math.inf
+        self._base_deadline_s = -math.inf
         self._wake()
 
     def can_wait_ms(self, delay_ms: int) -> bool:
         """Whether this caller would still start an attempt after this delay."""
-        return self._may_try and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self._until_s)
+        return self._can_retry and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self._deadline_s)
 
     async def wait_for_slot(self) -> bool:
         """Wait until the running attempt has a thread again. Return False if the caller times out first."""
         slot = self._services.request_slot(self._request, is_retry=True)
-        self.run.occupy(slot)
-        return slot is None or await slot.wait(max(self._until_s - self._loop.time(), 0))
+        self.run.assign_slot(slot)
+        return slot is None or await slot.wait(max(self._deadline_s - self._loop.time(), 0))
 
-    async def may_try_now(self) -> bool:
+    async def can_retry_now(self) -> bool:
         """Whether the running attempt may execute the tool again."""
-        is_wanted = self._may_try and not self._is_cancelled and self.run.cancelling is None and not self.run.is_over
-        return is_wanted and self._loop.time() < self._until_s and await self._prerequisites.may_try_again(self.run)
+        is_wanted = (
+            self._can_retry
+            and not self._is_cancelled
+            and self.run.cancel_task is None
+            and not self.run.rejects_nested_calls
+        )
+        return is_wanted and self._loop.time() < self._deadline_s and await self._prerequisites.prepare_retry(self.run)
 
-    async def wait(self, state: Standing) -> Outcome:
+    async def wait(self, state: CallState) -> RunOutcome:
         """Return the call's final outcome, or its current state once this caller can do nothing more."""
         try:
-            return await self._follow(state)
+            return await self._run_loop(state)
         finally:
-            self._free_next_slot()
+            self._release_next_slot()
 
-    async def _follow(self, state: Standing) -> Outcome:
+    async def _run_loop(self, state: CallState) -> RunOutcome:
         while True:
-            state = await self._after_news(state)
-            if not isinstance(state, Permit) and (is_over(state) or isinstance(state, Committed | Failed)):
-                self._may_try = False
+            state = await self._apply_pending_decisions(state)
+            if not isinstance(state, Permit) and (is_settled(state) or isinstance(state, Committed | Failed)):
+                self._can_retry = False
                 self.run.is_closed = True
                 return state
-            if isinstance(state, Permit) and self._has_own_try_in_time:
+            if isinstance(state, Permit) and self._is_attempt_on_time:
                 # Nothing has gone wrong yet, so just wait for the attempt.
-                state = await self._after_pause(state, self.run.deadline_s)
+                state = await self._wait_for_change(state, self.run.deadline_s)
                 continue
-            doubt = await self._read_doubt(state)
-            action, until_ms = rules.next_step(self._call.options, doubt)
-            if action in _ENDINGS and doubt.tries.ending is None:
-                await self._call.ledger.replace(self._reading, rules.end(doubt.tries, _ENDINGS[action]))
-            elif action in (*_ENDINGS, NextAction.ASK_A_PERSON) and not self._has_outdated_alarm(state):
-                return await self._fenced(state)
-            elif isinstance(state, Compensated) and action is not NextAction.KEEP:
+            inputs = await self._load_inputs(state)
+            action, until_ms = rules.next_step(self._call.options, inputs)
+            if action in _OUTCOME_BY_ACTION and inputs.attempts.ending is None:
+                await self._call.ledger.compare_and_set(
+                    self._snapshot, rules.set_outcome(inputs.attempts, _OUTCOME_BY_ACTION[action])
+                )
+            elif action in (*_OUTCOME_BY_ACTION, FinishingAction.ESCALATE) and not self._has_stale_escalation(state):
+                return await self._fence_if_open(state)
+            elif isinstance(state, Compensated) and action is not FinishingAction.KEEP:
                 return state
-            elif self._loop.time() >= self._until_s:
-                return _as_under_way(await self._fenced(state))
-            elif action is NextAction.LOOK:
-                await self._look()
-            elif action in (NextAction.RETRY, NextAction.RERUN) and not self._waits_for_slot:
-                await self._begin_try(is_retry=action is NextAction.RETRY)
+            elif self._loop.time() >= self._deadline_s:
+                return _as_under_way(await self._fence_if_open(state))
+            elif action is FinishingAction.LOOKUP:
+                await self._run_lookup()
+            elif action in (FinishingAction.RETRY, FinishingAction.RERUN) and not self._is_waiting_for_slot:
+                await self._start_attempt(is_retry=action is FinishingAction.RETRY)
             else:
-                if not self._waits_for_slot:
-                    self._free_next_slot()
-                state = await self._after_pause(state, self._on_loop_clock_s(until_ms))
+                if not self._is_waiting_for_slot:
+                    self._release_next_slot()
+                state = await self._wait_for_change(state, self._to_loop_time_s(until_ms))
 
     # ---- call state --------------------------------------------------------------------------------------------------
 
     @property
-    def _until_s(self) -> float:
+    def _deadline_s(self) -> float:
         """When this caller stops waiting. Time during which the run was paused does not count."""
-        return self._unpaused_until_s + self.run.paused_s
+        return self._base_deadline_s + self.run.paused_s
 
     @property
-    def _has_logged_arguments(self) -> bool:
+    def _matches_logged_arguments(self) -> bool:
         """Whether this caller's arguments match the logged ones.
 
         A caller with the same key but other arguments must not retry, because the undo would not cover its effect.
         """
         target = self.run.tool.target
-        return target(self._request.arguments) == target(self._opening.arguments or b"")
+        return target(self._request.arguments) == target(self._tool_call.arguments or b"")
 
     @property
-    def _has_own_try(self) -> bool:
+    def _is_attempt_running(self) -> bool:
         return self.run.task is not None and not self.run.task.done()
 
     @property
-    def _has_own_try_in_time(self) -> bool:
+    def _is_attempt_on_time(self) -> bool:
         """Whether this caller's attempt is running, within both its own deadline and the caller's."""
-        return self._has_own_try and not self.run.is_late and self._loop.time() < self._until_s
+        return self._is_attempt_running and not self.run.is_late and self._loop.time() < self._deadline_s
 
-    def _has_outdated_alarm(self, state: Standing) -> bool:
+    def _has_stale_escalation(self, state: CallState) -> bool:
         """Whether the call is escalated but will close automatically, as happens after all replicas were down."""
-        return isinstance(state, Escalated) and rules.will_be_closed(self._call.options, self._reading.tries.ending)
+        return isinstance(state, Escalated) and rules.closes_automatically(
+            self._call.options, self._snapshot.attempts.ending
+        )
 
-    def _on_loop_clock_s(self, at_ms: int | None) -> float:
+    def _to_loop_time_s(self, at_ms: int | None) -> float:
         """Convert a log timestamp to event loop time, adding 1 ms so as not to wake early. None means never."""
         if at_ms is None:
             return math.inf
-        return self._loop.time() + (at_ms - self._call.calls.now_ms() + 1) / 1000
+        return self._loop.time() + (at_ms - self._call.call_log.now_ms() + 1) / 1000
 
-    async def _after_news(self, state: Standing) -> Standing:
+    async def _apply_pending_decisions(self, state: CallState) -> CallState:
         while (committed := next_now(self._history)) is not None:
-            state = await self._after_decision(state, committed)
+            state = await self._apply_decision(state, committed)
         return state
 
-    async def _after_pause(self, state: Standing, until_s: float) -> Standing:
+    async def _wait_for_change(self, state: CallState, until_s: float) -> CallState:
         """Wait for a decision, for a local attempt to finish, or until `until_s`. Return the call's state."""
-        committed = await self._unless_woken(self._history.next(), min(until_s, self._until_s))
-        return state if committed is None else await self._after_decision(state, committed)
+        committed = await self._await_interruptibly(self._history.next(), min(until_s, self._deadline_s))
+        return state if committed is None else await self._apply_decision(state, committed)
 
-    async def _after_decision(self, state: Standing, committed: CommittedDecision) -> Standing:
+    async def _apply_decision(self, state: CallState, committed: CommittedDecision) -> CallState:
         """Return the state after a decision, and record whether it cancels the call or carries a late result."""
         decision = committed.decision
         if decision.incarnation != self._call.ref.incarnation or decision.is_question:
             return state
         self._is_cancelled |= cancels(decision)
-        self._has_answer |= decision.dispatch is not None and decision.dispatch.evidence is not None
-        return known(await self._history.standing(committed))
+        self._has_result |= decision.dispatch is not None and decision.dispatch.evidence is not None
+        return require_known(await self._history.standing(committed))
 
-    async def _read_doubt(self, state: Standing) -> Doubt:
+    async def _load_inputs(self, state: CallState) -> FinishingInputs:
         """Load the inputs for `rules.next_step`. Skip the log while the call is open and our attempt is running."""
-        unfinished, call_id = self._services.unfinished, self.run.call_id
-        was_running = unfinished.is_tool_running(call_id)
-        if not (self._has_own_try and isinstance(state, Permit)):
+        open_calls, call_id = self._services.open_calls, self.run.call_id
+        was_running = open_calls.is_tool_running(call_id)
+        if not (self._is_attempt_running and isinstance(state, Permit)):
             await self._read_ledgers()
-        if was_running and not unfinished.is_tool_running(call_id):
+        if was_running and not open_calls.is_tool_running(call_id):
             # The attempt finished during the first read, which may therefore be stale.
             await self._read_ledgers()
-        is_outer_over = self.run.outer is not None and self.run.outer.is_over
+        is_parent_finished = self.run.parent is not None and self.run.parent.rejects_nested_calls
         has_lost_resources = isinstance(state, Escalated) and self._call.has_resources
-        doubt = Doubt(
-            self._reading.tries,
-            self._call.calls.now_ms(),
-            has_answer=self._has_answer or self.run.phase is Phase.ANSWERED,
-            runs_here=unfinished.is_tool_running(call_id),
-            may_try=self.can_wait_ms(self._reading.tries.retry_after_ms - self._call.calls.now_ms())
-            and self._call.tool.has_attempt_after(self._reading.tries.begun)
-            and not is_outer_over
+        inputs = FinishingInputs(
+            self._snapshot.attempts,
+            self._call.call_log.now_ms(),
+            has_result=self._has_result or self.run.phase is RunPhase.SUCCEEDED,
+            is_running_locally=open_calls.is_tool_running(call_id),
+            can_retry=self.can_wait_ms(self._snapshot.attempts.retry_after_ms - self._call.call_log.now_ms())
+            and self._call.tool.has_attempt_after(self._snapshot.attempts.begun)
+            and not is_parent_finished
             and not has_lost_resources,
-            opened_ms=self._opening.occurred_at_ms,
-            has_tried=self._newest_try is not None,
-            try_at_ms=_NEVER_MS if self._waits_for_slot else self._try_at_ms,
+            opened_ms=self._tool_call.occurred_at_ms,
+            has_attempted=self._latest_attempt is not None,
+            retry_at_ms=_NEVER_MS if self._is_waiting_for_slot else self._retry_at_ms,
             has_started=self._has_started,
         )
-        return self._lookups.added_to(doubt)
+        return self._lookups.with_lookup_times(inputs)
 
     async def _read_ledgers(self) -> None:
         """Refresh the call's start entry and attempt state. If it was cancelled, record that outcome first."""
-        unfinished = self._services.unfinished.calls.get(self.run.call_id)
-        if self._is_cancelled or (unfinished is not None and unfinished.is_cancelled):
-            await self._call.ledger.end(Ending.TAKEN_BACK)
+        open_call = self._services.open_calls.calls.get(self.run.call_id)
+        if self._is_cancelled or (open_call is not None and open_call.is_cancelled):
+            await self._call.ledger.set_outcome(Ending.TAKEN_BACK)
         if not self._has_started:
             start = await self._call.read_start()
             self._has_started = start is not None
-            self._before = None if start is None else start.before
-        self._reading = await self._call.ledger.read()
+            self._before_state = None if start is None else start.before
+        self._snapshot = await self._call.ledger.read()
 
     # ---- interruptible waits -----------------------------------------------------------------------------------------
 
-    async def _unless_woken(self, work: Coroutine[Any, Any, Any], until_s: float) -> Any:
+    async def _await_interruptibly(self, coroutine: Coroutine[Any, Any, Any], until_s: float) -> Any:
         """Return the coroutine's result, or None if `until_s` passes or a local attempt finishes first."""
-        running = self._services.unfinished.runs.get(self.run.call_id)
-        task = None if running is None or not running.is_at_work else running.task
+        running = self._services.open_calls.runs.get(self.run.call_id)
+        task = None if running is None or not running.is_running else running.task
         if task is not None:
             task.add_done_callback(self._wake)
         try:
-            async with timeout_at(until_s) as self._pause:
-                return await work
+            async with timeout_at(until_s) as self._wait_timeout:
+                return await coroutine
         except TimeoutError:
             return None
         finally:
-            self._pause = None
+            self._wait_timeout = None
             if task is not None:
                 task.remove_done_callback(self._wake)
 
     def _wake(self, _: object = None) -> None:
         """Interrupt the current wait. The unused argument lets this serve as a done callback."""
-        if self._pause is not None and not self._pause.expired():
-            self._pause.reschedule(self._loop.time())
+        if self._wait_timeout is not None and not self._wait_timeout.expired():
+            self._wait_timeout.reschedule(self._loop.time())
 
     # ---- actions -----------------------------------------------------------------------------------------------------
 
-    async def _look(self) -> None:
+    async def _run_lookup(self) -> None:
         """Run the tool's `lookup` once, and report the result or definite failure that it finds."""
-        calm_in_s = self.run.deadline_s + self._call.tool.settle_ms / 1000 - self._loop.time()
+        overdue_in_s = self.run.deadline_s + self._call.tool.settle_ms / 1000 - self._loop.time()
         # Look up a running attempt only once it has exceeded `timeout + settle`.
-        if self._has_own_try and calm_in_s > 0:
-            self._lookups.begin_at(self._call.calls.now_ms() + math.ceil(calm_in_s * 1000))
+        if self._is_attempt_running and overdue_in_s > 0:
+            self._lookups.schedule_at(self._call.call_log.now_ms() + math.ceil(overdue_in_s * 1000))
             return
-        running = self._running_call(self._reading.tries.begun)
-        effect = effect_of(running, self._before, self._request.labels)
+        running = self._build_running_call(self._snapshot.attempts.begun)
+        effect = build_lookup_effect(running, self._before_state, self._request.labels)
         try:
-            answer = await self._unless_woken(self._lookups.ask(effect, running.attempt), self._until_s)
+            result = await self._await_interruptibly(self._lookups.run(effect, running.attempt), self._deadline_s)
         except NoEffect as refusal:
             await report_refusal(self._services, self._call, running, refusal)
         except Exception:  # noqa: BLE001 - the user's `lookup` cannot tell, so the doubt stays
             return
         else:
-            if answer is not None:
-                self._has_answer = True
-                await self._call.send_answer(answer, FinishedBy.LOOKUP)
+            if result is not None:
+                self._has_result = True
+                await self._call.send_success(result, FinishedBy.LOOKUP)
 
-    async def _begin_try(self, *, is_retry: bool) -> None:
+    async def _start_attempt(self, *, is_retry: bool) -> None:
         """Acquire a slot and the lease, then start another attempt.
 
         A rollback or a conflicting later call prevents it. If no slot is free, queue for one and return, so that the
@@ -322,101 +336,103 @@ class RetryLoop:
         if slot is not None and not slot.is_held:
             slot.granted.add_done_callback(self._wake)
             return
-        if not await self._prerequisites.may_try_again(self.run):
-            self._may_try = False
+        if not await self._prerequisites.prepare_retry(self.run):
+            self._can_retry = False
             return
-        taken = await Lease(self._call.calls, self._call.ledger, self.run).take_next(self._reading)
-        if taken is not None:
-            self._has_overtaken |= self._call.calls.now_ms() < rules.lease_end_ms(self._reading.tries)
-            self._reading = taken
-            self.run.apply(RunEvent.ENTERED)
+        acquired = await AttemptLease(self._call.call_log, self._call.ledger, self.run).acquire_next(self._snapshot)
+        if acquired is not None:
+            self._overlaps_other_attempt |= self._call.call_log.now_ms() < rules.lease_end_ms(self._snapshot.attempts)
+            self._snapshot = acquired
+            self.run.apply(RunEvent.PREPARED)
             self._next_slot = None
-            self._spawn_try(self._try(taken.tries.begun, is_retry=is_retry), slot)
+            self._spawn_attempt(self._run_attempt(acquired.attempts.begun, is_retry=is_retry), slot)
 
     @property
-    def _waits_for_slot(self) -> bool:
+    def _is_waiting_for_slot(self) -> bool:
         return self._next_slot is not None and not self._next_slot.is_held
 
-    def _free_next_slot(self) -> None:
+    def _release_next_slot(self) -> None:
         if self._next_slot is not None:
             self._next_slot.release()
             self._next_slot = None
 
-    async def _fenced(self, state: Standing) -> Outcome:
-        calls, history = self._call.calls, self._history
-        now_ms = calls.connection.now_ms()
-        is_taken_back = self._reading.tries.ending is Ending.TAKEN_BACK
-        has_raised = self._newest_try is not None and self._newest_try.error_remark != ""
-        if isinstance(state, Permit) and self._newest_try is not None and has_raised and not is_taken_back:
-            await self._call.send_unknown(self._newest_try.error_remark)
-            state = known(await history.ask(question(state.call_id, calls.source, now_ms), calls.answer_timeout_ms))
+    async def _fence_if_open(self, state: CallState) -> RunOutcome:
+        call_log, history = self._call.call_log, self._history
+        now_ms = call_log.connection.now_ms()
+        is_rolled_back = self._snapshot.attempts.ending is Ending.TAKEN_BACK
+        has_raised = self._latest_attempt is not None and self._latest_attempt.error_reason != ""
+        if isinstance(state, Permit) and self._latest_attempt is not None and has_raised and not is_rolled_back:
+            await self._call.send_unknown(self._latest_attempt.error_reason)
+            state = require_known(
+                await history.ask(question(state.call_id, call_log.source, now_ms), call_log.answer_timeout_ms)
+            )
         elif isinstance(state, Permit):
-            cause = Cause.CANCELLED if is_taken_back else Cause.DEADLINE
-            fence = Timeout(new_id(), state.call_id, 1, state.incarnation, cause, calls.source, now_ms)
-            state = known(await history.ask(fence, calls.answer_timeout_ms))
+            cause = Cause.CANCELLED if is_rolled_back else Cause.DEADLINE
+            fence = Timeout(new_id(), state.call_id, 1, state.incarnation, cause, call_log.source, now_ms)
+            state = require_known(await history.ask(fence, call_log.answer_timeout_ms))
         assert not isinstance(state, Permit), "an event of the live epoch has ended it"
         return state
 
     # ---- attempts ----------------------------------------------------------------------------------------------------
 
-    def _spawn_try(self, attempt: Coroutine[Any, Any, None], slot: Slot | None) -> None:
+    def _spawn_attempt(self, attempt: Coroutine[Any, Any, None], slot: Slot | None) -> None:
 
-        async def in_slot() -> None:
+        async def run_in_slot() -> None:
             try:
                 await attempt
             finally:
-                self.run.free_slot()
+                self.run.release_slot()
 
-        self.run.occupy(slot)
-        self.run.task = self._services.spawn(attempt if slot is None else in_slot())
-        self._services.unfinished.note_try(self.run)
+        self.run.assign_slot(slot)
+        self.run.task = self._services.spawn(attempt if slot is None else run_in_slot())
+        self._services.open_calls.track_attempt(self.run)
 
-    async def _first_try(self, free: list[Free], *, is_delayed: bool) -> None:
+    async def _run_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
         """Store the prerequisites, such as resource claims, and run the tool for the first time."""
-        if is_delayed and not await Lease(self._call.calls, self._call.ledger, self.run).take_first():
-            self.run.apply(RunEvent.GIVEN_UP)
+        if is_delayed and not await AttemptLease(self._call.call_log, self._call.ledger, self.run).acquire_first():
+            self.run.apply(RunEvent.ABORTED)
             return
         try:
-            self._before = await self._prerequisites.enter(self.run, free)
+            self._before_state = await self._prerequisites.complete(self.run, free_resources)
         except NoEffect as not_started:
-            await report_refusal(self._services, self._call, self._running_call(1), not_started)
+            await report_refusal(self._services, self._call, self._build_running_call(1), not_started)
         else:
-            await self._try(1, is_retry=False)
+            await self._run_attempt(1, is_retry=False)
 
-    async def _try(self, number: int, *, is_retry: bool) -> None:
+    async def _run_attempt(self, attempt_number: int, *, is_retry: bool) -> None:
         """Run one attempt, then schedule the next lookup and retry."""
-        running = self._running_call(number)
-        attempt = Attempt(
+        running = self._build_running_call(attempt_number)
+        attempt = FinishingAttempt(
             self._services,
             self._request,
             self._call,
             running,
             is_retry=is_retry,
-            before=self._before,
-            previous=self._newest_try,
+            before=self._before_state,
+            previous=self._latest_attempt,
         )
-        self._newest_try = attempt
-        reaction = await attempt.run(self)
-        self._lookups.begin_at(self._call.calls.now_ms())
-        self._try_at_ms = attempt.try_at_ms
-        if reaction is not Reaction.GO_ON:
-            self._may_try = False
-        awaits_other_attempt = self._has_overtaken and not self._call.tool.has_attempt_after(number)
-        if reaction is Reaction.LEAVE and not awaits_other_attempt:
+        self._latest_attempt = attempt
+        action = await attempt.run(self)
+        self._lookups.schedule_at(self._call.call_log.now_ms())
+        self._retry_at_ms = attempt.retry_at_ms
+        if action is not FailureAction.CONTINUE:
+            self._can_retry = False
+        awaits_other_attempt = self._overlaps_other_attempt and not self._call.tool.has_attempt_after(attempt_number)
+        if action is FailureAction.STOP_WAITING and not awaits_other_attempt:
             self.stop_waiting()
 
-    def _running_call(self, number: int) -> RunningCall:
+    def _build_running_call(self, attempt_number: int) -> RunningCall:
         """Build the argument for the tool. All attempts share epoch 1 and one idempotency key."""
-        opening, ref = self._opening, self._call.ref
-        key = opening.idempotency_key or str(ref)
+        tool_call, ref = self._tool_call, self._call.ref
+        key = tool_call.idempotency_key or str(ref)
         token = FenceToken(ref.incarnation, 1)
         deadline_s = self.run.deadline_s
         return RunningCall(
-            ref.call_id, opening.tool, opening.arguments, token, key, new_id(), deadline_s, number, self.run
+            ref.call_id, tool_call.tool, tool_call.arguments, token, key, new_id(), deadline_s, attempt_number, self.run
         )
 
 
-def _as_under_way(state: Outcome) -> Outcome:
+def _as_under_way(state: RunOutcome) -> RunOutcome:
     """Convert Compensating to UnderWay: the call is fenced, but it is being reconciled rather than undone."""
     if isinstance(state, Compensating):
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)

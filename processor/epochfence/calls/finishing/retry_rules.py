@@ -26,11 +26,11 @@ class FailedAttempt(NamedTuple):
     """`max_attempts` has been reached."""
     can_wait_out_rate_limit: bool
     can_wait_out_lag: bool
-    is_dead_end: bool
+    is_permanent: bool
     """Every attempt would get this error."""
 
 
-class Reaction(Enum):
+class FailureAction(Enum):
     """What the caller does next."""
 
     FAIL = auto()
@@ -39,23 +39,23 @@ class Reaction(Enum):
     """Wait, and run the tool again under the same lease."""
     DROP = auto()
     """Stop forward recovery."""
-    LOOK_ONLY = auto()
+    LOOKUP_ONLY = auto()
     """Keep waiting and running lookups, but start no more attempts."""
-    LEAVE = auto()
+    STOP_WAITING = auto()
     """Return to the caller with the outcome still unknown."""
-    GO_ON = auto()
+    CONTINUE = auto()
 
 
-def reaction_to(failed: FailedAttempt, *, has_lookup: bool) -> Reaction:
-    if failed.verdict is AttemptVerdict.NO_EFFECT:
-        return Reaction.REPEAT if failed.can_wait_out_rate_limit and not failed.is_last else Reaction.FAIL
-    is_refused = failed.verdict is AttemptVerdict.REFUSED
-    if is_refused and failed.can_wait_out_lag and not (has_lookup or failed.is_last or failed.is_dead_end):
-        return Reaction.REPEAT
-    if failed.is_dead_end or (is_refused and not failed.is_retry):
-        return Reaction.DROP
-    if failed.is_last:
-        return Reaction.LEAVE
+def choose_failure_action(failure: FailedAttempt, *, has_lookup: bool) -> FailureAction:
+    if failure.verdict is AttemptVerdict.NO_EFFECT:
+        return FailureAction.REPEAT if failure.can_wait_out_rate_limit and not failure.is_last else FailureAction.FAIL
+    is_refused = failure.verdict is AttemptVerdict.REFUSED
+    if is_refused and failure.can_wait_out_lag and not (has_lookup or failure.is_last or failure.is_permanent):
+        return FailureAction.REPEAT
+    if failure.is_permanent or (is_refused and not failure.is_retry):
+        return FailureAction.DROP
+    if failure.is_last:
+        return FailureAction.STOP_WAITING
     if is_refused:
-        return Reaction.LOOK_ONLY if has_lookup else Reaction.LEAVE
-    return Reaction.GO_ON
+        return FailureAction.LOOKUP_ONLY if has_lookup else FailureAction.STOP_WAITING
+    return FailureAction.CONTINUE

@@ -14,73 +14,73 @@ from epochfence.compat.calls.undo_barrier import bar_older_replicas
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.tries import FIRST_LEASE, Ending, Tries, tries
 
-START_DELAY_MS = 1_000
+MAX_START_DELAY_MS = 1_000
 """A first attempt that starts within this time of its ToolCall has an implicit lease and writes no entry."""
 
 
-class Reading(NamedTuple):
+class AttemptSnapshot(NamedTuple):
     """The attempt state, with the entry count that serves as its version."""
 
-    tries: Tries
-    entries: int
+    attempts: Tries
+    entry_count: int
 
 
-def first_try(opened_ms: int, timeout_ms: int) -> Tries:
+def initial_attempts(opened_ms: int, timeout_ms: int) -> Tries:
     """Return the state implied by an empty ledger: the first attempt holds the lease."""
-    return Tries(runs_until_ms=opened_ms + START_DELAY_MS + timeout_ms)
+    return Tries(runs_until_ms=opened_ms + MAX_START_DELAY_MS + timeout_ms)
 
 
-async def stored_ending(calls: CallLog, call: CallRef) -> Ending | None:
+async def read_attempt_outcome(call_log: CallLog, call_ref: CallRef) -> Ending | None:
     """Read the final outcome of a call's attempts, or None if it is still undecided."""
-    stored = await calls.ledger(tries(call)).read_newest()
+    stored = await call_log.ledger(tries(call_ref)).fetch_newest_entry()
     if stored is None:
         return None
     return stored.ending
 
 
-class TriesLedger:
+class AttemptLedger:
     """The attempt ledger of one call. `initial` is its state while empty. Methods can raise ClusterError."""
 
-    def __init__(self, calls: CallLog, call: CallRef, first: Tries, *, finishes: bool = True) -> None:
-        self._calls = calls
-        self._call = call
-        self.first = first
+    def __init__(self, call_log: CallLog, call_ref: CallRef, initial: Tries, *, finishes: bool = True) -> None:
+        self._call_log = call_log
+        self._call_ref = call_ref
+        self.initial = initial
         self.finishes = finishes
         """Whether the tool has `in_doubt="finish"`. Other tools get one attempt if the log has no ledger support."""
 
     @property
     def _ledger(self) -> TypedLedger[Tries]:
-        return self._calls.ledger(tries(self._call))
+        return self._call_log.ledger(tries(self._call_ref))
 
-    async def read(self) -> Reading:
-        newest = await self._ledger.newest(await self._ledger.head())
+    async def read(self) -> AttemptSnapshot:
+        newest = await self._ledger.read_newest_record(await self._ledger.fetch_head())
         if newest is None:
-            return Reading(self.first, 0)
+            return AttemptSnapshot(self.initial, 0)
         # A writer that did not know the timeout stores this placeholder for the implicit first lease.
         if newest.entry.runs_until_ms == FIRST_LEASE:
-            return Reading(replace(newest.entry, runs_until_ms=self.first.runs_until_ms), newest.number)
-        return Reading(newest.entry, newest.number)
+            return AttemptSnapshot(replace(newest.entry, runs_until_ms=self.initial.runs_until_ms), newest.number)
+        return AttemptSnapshot(newest.entry, newest.number)
 
-    async def replace(self, reading: Reading, changed: Tries) -> bool:
+    async def compare_and_set(self, snapshot: AttemptSnapshot, updated: Tries) -> bool:
         """Store `updated` if the ledger has not changed since `snapshot`. Return whether it was stored."""
-        stored = changed
-        if self.finishes and not reading.entries and not await bar_older_replicas(self._calls, self._call):
+        stored = updated
+        if self.finishes and not snapshot.entry_count and not await bar_older_replicas(self._call_log, self._call_ref):
             # A 0.3.0 replica has already started the undo, so the call can no longer be completed.
-            stored = replace(reading.tries, ending=Ending.TAKEN_BACK)
-        keep_ms = KEEP_WHILE_UNDONE_MS if self.finishes else self._calls.keep_for_open_work_ms
-        head = await self._ledger.append(stored, expect=reading.entries, keep_ms=keep_ms)
-        return head is not None and head.accepted and stored == changed
+            stored = replace(snapshot.attempts, ending=Ending.TAKEN_BACK)
+        keep_ms = KEEP_WHILE_UNDONE_MS if self.finishes else self._call_log.open_call_keep_ms
+        head = await self._ledger.append(stored, expect=snapshot.entry_count, keep_ms=keep_ms)
+        return head is not None and head.accepted and stored == updated
 
-    async def change(self, transition: Callable[[Tries], Tries]) -> Tries:
+    async def update(self, transition: Callable[[Tries], Tries]) -> Tries:
         """Apply `transition` to the latest state, retrying on conflict, and return the new state."""
         while True:
-            reading = await self.read()
-            changed = transition(reading.tries)
-            if changed == reading.tries or await self.replace(reading, changed):
-                return changed
-            if not self.finishes and not self._calls.has_ledgers:
-                return changed
+            snapshot = await self.read()
+            updated = transition(snapshot.attempts)
+            if updated == snapshot.attempts or await self.compare_and_set(snapshot, updated):
+                return updated
+            if not self.finishes and not self._call_log.has_ledgers:
+                return updated
 
-    async def end(self, ending: Ending) -> Tries:
+    async def set_outcome(self, outcome: Ending) -> Tries:
         """Propose a final outcome and return the resulting state, in which an earlier outcome may have won."""
-        return await self.change(lambda state: rules.end(state, ending))
+        return await self.update(lambda state: rules.set_outcome(state, outcome))

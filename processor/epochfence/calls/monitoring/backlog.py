@@ -15,50 +15,50 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Status
 
 
-class Change(NamedTuple):
+class BacklogChange(NamedTuple):
     """A log message about a call's state change."""
 
     message: str
-    is_trouble: bool = False
-    why: str | None = None
+    is_problem: bool = False
+    reason: str | None = None
 
 
 class Backlog:
     """Pass each decision to `apply` in log order, before `open_calls` receives it."""
 
-    def __init__(self, unfinished: OpenCalls) -> None:
-        self._unfinished = unfinished
-        self._calls: dict[str, CallView] = {}
+    def __init__(self, open_calls: OpenCalls) -> None:
+        self._open_calls = open_calls
+        self._views: dict[str, CallView] = {}
 
     def in_state(self, state: State) -> list[CallView]:
         """Return the calls in this state. Thread-safe."""
-        return [call for call in self._calls.copy().values() if call.state is state]
+        return [view for view in self._views.copy().values() if view.state is state]
 
-    def add(self, calls: Iterable[CallView]) -> None:
+    def add(self, views: Iterable[CallView]) -> None:
         """Add calls whose decisions were not passed to `apply`."""
-        self._calls.update({call.call_id: call for call in calls})
+        self._views.update({view.call_id: view for view in views})
 
-    def take(self, decision: Decision) -> Change | None:
+    def apply(self, decision: Decision) -> BacklogChange | None:
         """Apply the next decision and return the change to log, if any."""
         if decision.status is None or decision.status is Status.INFLIGHT or decision.is_question:
             return None
-        call = self._calls.get(decision.call_id)
-        if call is None or not call.is_continued_by(decision):
-            call = self._new_call(decision)
-        if call is None:
+        view = self._views.get(decision.call_id)
+        if view is None or not view.is_continued_by(decision):
+            view = self._create_view(decision)
+        if view is None:
             return None
-        has_changed = call.take(decision)
-        if call.state.is_open:
-            self._calls[call.call_id] = call
+        has_changed = view.take(decision)
+        if view.state.is_open:
+            self._views[view.call_id] = view
         else:
-            self._calls.pop(call.call_id, None)
+            self._views.pop(view.call_id, None)
         if has_changed:
-            return _change_to(call, decision)
-        if call.state is State.BEING_UNDONE and decision.event is EventType.RESULT and decision.dispatch is not None:
-            return Change("an attempt of a given-up call has ended")
+            return _describe_transition(view, decision)
+        if view.state is State.BEING_UNDONE and decision.event is EventType.RESULT and decision.dispatch is not None:
+            return BacklogChange("an attempt of a given-up call has ended")
         return None
 
-    def _new_call(self, decision: Decision) -> CallView | None:
+    def _create_view(self, decision: Decision) -> CallView | None:
         """Create a view for a call that has just left the happy path, or return None if it is not tracked.
 
         A block (a transaction or rollback) is represented by its calls. It is tracked itself only once it is escalated,
@@ -68,30 +68,30 @@ class Backlog:
         if state is None or (not state.is_open and finished_by(decision) is None):
             return None
         tool = decision.tool or ""
-        is_ours = tool in self._unfinished.tools or tool in self._unfinished.lacking_tools
+        is_agent_tool = tool in self._open_calls.tools or tool in self._open_calls.missing_tools
         is_block = block_of(decision.call_id, tool) is not None
-        if not is_ours or (is_block and state is not State.NEEDS_A_PERSON):
+        if not is_agent_tool or (is_block and state is not State.NEEDS_A_PERSON):
             return None
-        known = self._unfinished.calls.get(decision.call_id)
-        return CallView(decision.call_id, is_finishing=known is not None and known.finishes)
+        open_call = self._open_calls.calls.get(decision.call_id)
+        return CallView(decision.call_id, is_finishing=open_call is not None and open_call.finishes)
 
 
-def _change_to(call: CallView, decision: Decision) -> Change | None:
+def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | None:
     """Describe the state that a call has just entered. Escalations are logged by the alerting code instead."""
-    if call.state is State.RUNNING:
-        return Change("a call is in doubt", is_trouble=True, why=call.given_up_why)
-    if call.state is State.BEING_UNDONE:
-        if call.has_needed_a_person:
-            return Change("the undo of an escalated call is retried")
-        if is_undo(call.call_id):
-            return Change("a call is being rolled back")
+    if view.state is State.RUNNING:
+        return BacklogChange("a call is in doubt", is_problem=True, reason=view.given_up_why)
+    if view.state is State.BEING_UNDONE:
+        if view.has_needed_a_person:
+            return BacklogChange("the undo of an escalated call is retried")
+        if is_undo(view.call_id):
+            return BacklogChange("a call is being rolled back")
         if decision.status is Status.COMMITTED:
-            return Change("a possible late effect is being undone", is_trouble=True)
-        return Change("a call is given up", is_trouble=True, why=call.given_up_why)
-    if call.closed_by is Closer.PERSON:
-        return Change("an operator has resolved a call", why=call.state.value)
-    if call.state is State.UNDONE:
-        return Change("a call is undone")
-    if call.is_success:
-        return Change("a call is finished", why=call.finished_by)
+            return BacklogChange("a possible late effect is being undone", is_problem=True)
+        return BacklogChange("a call is given up", is_problem=True, reason=view.given_up_why)
+    if view.closed_by is Closer.PERSON:
+        return BacklogChange("an operator has resolved a call", reason=view.state.value)
+    if view.state is State.UNDONE:
+        return BacklogChange("a call is undone")
+    if view.is_success:
+        return BacklogChange("a call is finished", reason=view.finished_by)
     return None

@@ -10,10 +10,10 @@ from epochfence.clients.round_trip import end_tasks
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.events import Result
 
-_EVERY_S = 2.0
-_ANSWER_S = 4.0
-_STALE_S = 10.0
-_NO_ANSWER = "the log does not answer, or this process lags behind it"
+_PROBE_INTERVAL_S = 2.0
+_MAX_RESPONSE_S = 4.0
+_STALE_AFTER_S = 10.0
+_NO_RESPONSE_MESSAGE = "the log does not answer, or this process lags behind it"
 
 
 class LogProbe:
@@ -22,51 +22,51 @@ class LogProbe:
     Other connections are not probed, because a periodic timer would hide deadlocks in virtual-time tests.
     """
 
-    def __init__(self, connection: Connection, until_current: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, connection: Connection, catch_up: Callable[[], Awaitable[None]]) -> None:
         self._connection = connection
-        self._until_current = until_current
+        self._catch_up = catch_up
         self._outage = outage_of(connection)
-        self._current_at_s = time.monotonic()
+        self._caught_up_at_s = time.monotonic()
 
     @property
     def age_s(self) -> float:
         """Seconds since this process was last known to have read all decisions, or since the probe was created."""
-        return time.monotonic() - self._current_at_s if isinstance(self._connection, LogConnection) else 0.0
+        return time.monotonic() - self._caught_up_at_s if isinstance(self._connection, LogConnection) else 0.0
 
     @property
     def problem(self) -> str | None:
         """Why a call would currently fail to reach the log, or None."""
         reason = self._outage.reason
-        if reason is None and self.age_s > _STALE_S:
+        if reason is None and self.age_s > _STALE_AFTER_S:
             return f"the log was last checked {self.age_s:.0f} s ago: the fence's event loop may be blocked"
         return reason
 
     async def run(self) -> None:
         """Probe until this is cancelled."""
         while isinstance(self._connection, LogConnection):
-            await asyncio.sleep(_EVERY_S)
-            probing = asyncio.create_task(self._probe(self._connection))
+            await asyncio.sleep(_PROBE_INTERVAL_S)
+            probe_task = asyncio.create_task(self._probe(self._connection))
             try:
                 # A probe is never timed out: its request would stay in a thread, and the next would queue behind it.
-                while not (await asyncio.wait([probing], timeout=_ANSWER_S))[0]:
-                    self._outage.note_failure(self, _NO_ANSWER)
+                while not (await asyncio.wait([probe_task], timeout=_MAX_RESPONSE_S))[0]:
+                    self._outage.note_failure(self, _NO_RESPONSE_MESSAGE)
             finally:
-                await end_tasks([probing])
+                await end_tasks([probe_task])
 
     def close(self) -> None:
         """Clear this probe's status, because the connection may be shared and outlive it."""
         self._outage.forget(self)
 
     async def _probe(self, connection: LogConnection) -> None:
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         try:
-            await self._until_current()
-            self._current_at_s = began_s
+            await self._catch_up()
+            self._caught_up_at_s = started_s
             await require_right_to_write(self._connection, Result)
             connection.require_progress()
         except EpochfenceError as error:
             self._outage.note_failure(self, str(error))
         else:
             # A slow response is too stale to prove that the log is healthy now.
-            if time.monotonic() - began_s < _ANSWER_S:
+            if time.monotonic() - started_s < _MAX_RESPONSE_S:
                 self._outage.note_success(self)

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from epochfence.calls.lifecycle import Call
-from epochfence.calls.request import Outcome
+from epochfence.calls.request import RunOutcome
 from epochfence.calls.run_state import RunningCall
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Failed, Kept, UnderWay
 
 OUTCOMES = ("done", "failed", "given_up", "in_doubt", "kept", "escalated", "cancelled", "error")
-_NAMES = {
+_LABEL_BY_OUTCOME_TYPE = {
     Committed: "done",
     Failed: "failed",
     UnderWay: "in_doubt",
@@ -40,28 +40,31 @@ class Stopwatch:
 
     def __init__(self, execute: Callable[[RunningCall], Awaitable[bytes]]) -> None:
         self._execute = execute
-        self._began_s = time.perf_counter()
+        self._started_s = time.perf_counter()
         self._attempts = 0
-        self._in_tool_s: float | None = None
+        self._tool_duration_s: float | None = None
 
     async def execute(self, running: RunningCall) -> bytes:
         self._attempts += 1
-        began_s = time.perf_counter()
-        answer = await self._execute(running)
-        self._in_tool_s = time.perf_counter() - began_s
-        return answer
+        started_s = time.perf_counter()
+        result = await self._execute(running)
+        self._tool_duration_s = time.perf_counter() - started_s
+        return result
 
-    def record(self, agent: str, tool: str, call: Call, outcome: Outcome | None) -> None:
+    def record(self, agent: str, tool: str, call: Call, outcome: RunOutcome | None) -> None:
         """Send the measurement to all recorders. `outcome` is None if the request raised an exception."""
-        name = "cancelled" if call.is_cancelled else _name_of(outcome)
+        label = "cancelled" if call.is_cancelled else _to_outcome_label(outcome)
         overhead_s = None
-        if name == "done" and self._attempts == 1 and self._in_tool_s is not None:
-            overhead_s = time.perf_counter() - self._began_s - self._in_tool_s
+        if label == "done" and self._attempts == 1 and self._tool_duration_s is not None:
+            overhead_s = time.perf_counter() - self._started_s - self._tool_duration_s
         for recorder in RECORDERS:
-            recorder(Measurement(agent, tool, name, overhead_s))
+            recorder(Measurement(agent, tool, label, overhead_s))
 
 
-def _name_of(outcome: Outcome | None) -> str:
+def _to_outcome_label(outcome: RunOutcome | None) -> str:
     if outcome is None:
         return "error"
-    return next((name for kind, name in _NAMES.items() if isinstance(outcome, kind)), "given_up")
+    return next(
+        (label for outcome_type, label in _LABEL_BY_OUTCOME_TYPE.items() if isinstance(outcome, outcome_type)),
+        "given_up",
+    )

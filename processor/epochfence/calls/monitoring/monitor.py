@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from epochfence.call_view import CallView, State, state_after
-from epochfence.calls.monitoring.backlog import Backlog, Change
+from epochfence.calls.monitoring.backlog import Backlog, BacklogChange
 from epochfence.calls.monitoring.log_probe import LogProbe
 from epochfence.calls.runtime import Calls
 from epochfence.clients.cluster_retries import retry
@@ -23,7 +23,7 @@ from epochfence.protocol.decisions import Decision
 
 log = Log()
 
-_IDS_IN_A_LINE = 10
+_MAX_LOGGED_IDS = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,12 +47,12 @@ class Health:
 class Monitor:
     """Monitors one fence. `agent` is the prefix of its tool names in the log."""
 
-    def __init__(self, calls: Calls, agent: str) -> None:
-        self.backlog = Backlog(calls.unfinished)
-        self._calls = calls
+    def __init__(self, runtime: Calls, agent: str) -> None:
+        self.backlog = Backlog(runtime.unfinished)
+        self._runtime = runtime
         self._agent = agent
-        self._recovery = calls.recovery
-        self._probe = LogProbe(calls.log.connection, self._recovery.compensator.until_current)
+        self._recovery = runtime.recovery
+        self._probe = LogProbe(runtime.log.connection, self._recovery.compensator.until_current)
         self._closing_reason: str | None = None
         self._changed_since_start: set[str] | None = None
         """Ids of calls with a state change read since startup. Only tracked while earlier escalations are loading."""
@@ -60,7 +60,7 @@ class Monitor:
     @asynccontextmanager
     async def running(self, *, has_journal: bool) -> AsyncIterator[None]:
         """Start monitoring. Enter before recovery reads its first decision, and exit before the runtime closes."""
-        self._recovery.observers.append(self._take)
+        self._recovery.observers.append(self._on_decision)
         tasks = [asyncio.create_task(self._probe.run())]
         if has_journal:
             self._changed_since_start = set()
@@ -69,99 +69,100 @@ class Monitor:
             yield
         finally:
             self._closing_reason = "the fence is closing"
-            if work := self._open_work():
-                write = log.warning if "running_calls" in work else log.info
-                write("the fence closes, and waits for its open work", **work)
+            if work := self._summarize_open_work():
+                emit = log.warning if "running_calls" in work else log.info
+                emit("the fence closes, and waits for its open work", **work)
             self._probe.close()
             await end_tasks(tasks)
 
     def health(self) -> Health:
         """Return the current health. Thread-safe."""
         reason = self._closing_reason or self._probe.problem
-        if reason is None and not self._knows_earlier_calls:
+        if reason is None and not self._is_backlog_loaded:
             reason = "the fence has not read the log yet"
         return Health(
             ready=reason is None,
             reason=reason,
             log_age=round(self._probe.age_s, 3),
-            running_calls=len(self._calls.running()),
+            running_calls=len(self._runtime.running()),
             pending_undos=len(self.calls_in_state(State.BEING_UNDONE)),
             escalated_calls=len(self.calls_in_state(State.NEEDS_A_PERSON)),
         )
 
     def calls_in_state(self, state: State) -> list[CallView]:
         """Return the agent's calls in this state. Empty during the initial catch-up, when the backlog is outdated."""
-        return self.backlog.in_state(state) if self._recovery.has_read_the_log.is_set() else []
+        return self.backlog.in_state(state) if self._recovery.caught_up.is_set() else []
 
     @property
-    def _knows_earlier_calls(self) -> bool:
-        return self._recovery.has_read_the_log.is_set() and self._changed_since_start is None
+    def _is_backlog_loaded(self) -> bool:
+        return self._recovery.caught_up.is_set() and self._changed_since_start is None
 
-    def _take(self, decision: Decision) -> None:
+    def _on_decision(self, decision: Decision) -> None:
         if self._changed_since_start is not None and state_after(decision) is not None:
             self._changed_since_start.add(decision.call_id)
-        change = self.backlog.take(decision)
+        change = self.backlog.apply(decision)
         if change is None:
             return
         # Do not log the historical decisions that are replayed at startup.
-        is_news = self._recovery.has_read_the_log.is_set() or decision.call_id in self._calls.unfinished.runs
-        if is_news:
-            self._log(change, decision)
+        should_log = self._recovery.caught_up.is_set() or decision.call_id in self._runtime.unfinished.runs
+        if should_log:
+            self._log_change(change, decision)
 
-    def _log(self, change: Change, decision: Decision) -> None:
+    def _log_change(self, change: BacklogChange, decision: Decision) -> None:
         """Log a change. Every replica sees it, so only the one responsible for the call logs it as a warning."""
-        is_warning = change.is_trouble and self._recovery.is_made_here(decision.call_id)
-        write = log.warning if is_warning else log.info
-        details = {} if change.why is None else {"why": change.why}
-        write(change.message, tool=decision.tool, call_id=_id_for_users(decision.call_id), **details)
+        is_warning = change.is_problem and self._recovery.is_local(decision.call_id)
+        emit = log.warning if is_warning else log.info
+        details = {} if change.reason is None else {"why": change.reason}
+        emit(change.message, tool=decision.tool, call_id=_to_display_id(decision.call_id), **details)
 
     async def _load_earlier_escalations(self, changed_since_start: set[str]) -> None:
         """Load the escalated calls that were skipped at startup because the journal shows their alerts as sent."""
         try:
-            await self._recovery.has_read_the_log.wait()
+            await self._recovery.caught_up.wait()
             if self._recovery.compensator.has_skipped:
-                escalated = (await retry(self._read_whole_backlog)).in_state(State.NEEDS_A_PERSON)
+                escalated = (await retry(self._read_full_backlog)).in_state(State.NEEDS_A_PERSON)
                 self.backlog.add(call for call in escalated if call.call_id not in changed_since_start)
         except EpochfenceError as error:
             log.warning("calls that were escalated before this start are not counted", why=str(error))
         finally:
             self._changed_since_start = None
 
-    async def _read_whole_backlog(self) -> Backlog:
-        connection = self._calls.log.connection
-        backlog = Backlog(self._calls.unfinished)
-        start = await reader_of(connection).archived_to()
-        first = await reader_of(connection).open_work(start, self._agent)
-        for committed in first.decisions:
-            backlog.take(committed.decision)
-        async for batch in connection.read({**start, **first.next_offsets}):
+    async def _read_full_backlog(self) -> Backlog:
+        connection = self._runtime.log.connection
+        backlog = Backlog(self._runtime.unfinished)
+        start_offsets = await reader_of(connection).archived_to()
+        open_work = await reader_of(connection).open_work(start_offsets, self._agent)
+        for committed in open_work.decisions:
+            backlog.apply(committed.decision)
+        async for batch in connection.read({**start_offsets, **open_work.next_offsets}):
             for committed in batch.decisions:
-                backlog.take(committed.decision)
+                backlog.apply(committed.decision)
             if batch.caught_up:
                 break
         return backlog
 
-    def note_close_timeout(self) -> None:
+    def log_close_timeout(self) -> None:
         log.warning(
-            "close_timeout is over: open work is left to another replica or the next start", **self._open_work()
+            "close_timeout is over: open work is left to another replica or the next start",
+            **self._summarize_open_work(),
         )
 
-    def note_closed(self) -> None:
+    def mark_closed(self) -> None:
         self._closing_reason = "the fence is closed"
 
-    def _open_work(self) -> dict[str, object]:
+    def _summarize_open_work(self) -> dict[str, object]:
         """Return log fields with the number of open calls per tool and a sample of their ids."""
-        running = self._calls.running()
+        running = self._runtime.running()
         undos = [(call.tool, call.call_id) for call in self.backlog.in_state(State.BEING_UNDONE)]
-        call_ids = {_id_for_users(call_id) for _, call_id in (*running, *undos) if call_id}
+        call_ids = {_to_display_id(call_id) for _, call_id in (*running, *undos) if call_id}
         fields = {
             "running_calls": dict(Counter(tool for tool, _ in running)),
             "pending_undos": dict(Counter(tool for tool, _ in undos)),
-            "call_ids": sorted(call_ids)[:_IDS_IN_A_LINE],
+            "call_ids": sorted(call_ids)[:_MAX_LOGGED_IDS],
         }
         return {name: value for name, value in fields.items() if value}
 
 
-def _id_for_users(call_id: str) -> str:
+def _to_display_id(call_id: str) -> str:
     """Map an undo call's id to that of the call it undoes, which is the id that users know."""
     return undone_by(call_id, {}) or call_id

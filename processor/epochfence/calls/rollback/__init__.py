@@ -13,22 +13,22 @@ request is stored in the log first, so any replica can complete it after a crash
 - `operator_rollback`: the implementation of `epochfence undo`.
 """
 
-from epochfence.calls.rollback.execution import InnerCalls, RollbackExecutor, Success
+from epochfence.calls.rollback.execution import NestedRollbackResult, RollbackExecutor, SuccessfulCall
 from epochfence.calls.rollback.holding import TakenBackInPartError
-from epochfence.calls.rollback.reports import NotUndone, TakenBack, Undone, WhyNotUndone
-from epochfence.calls.rollback.rollbacks import Rollbacks, UnknownConversationError, first_entries, of_conversation
+from epochfence.calls.rollback.reports import NotUndone, NotUndoneReason, TakenBack, Undone
+from epochfence.calls.rollback.rollbacks import Rollbacks, UnknownConversationError, find_first_requests, to_listed_call
 
 __all__ = [
-    "InnerCalls",
+    "NestedRollbackResult",
     "NotUndone",
+    "NotUndoneReason",
     "RollbackExecutor",
     "Rollbacks",
-    "Success",
+    "SuccessfulCall",
     "TakenBack",
     "TakenBackInPartError",
     "Undone",
     "UnknownConversationError",
-    "WhyNotUndone",
-    "first_entries",
-    "of_conversation",
+    "find_first_requests",
+    "to_listed_call",
 ]

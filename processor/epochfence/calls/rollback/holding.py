@@ -7,10 +7,10 @@ rules are in `epochfence.protocol.conventions.holds`.
 
 from collections.abc import Callable
 
-from epochfence.calls.call_log import CallLog, ref_of
+from epochfence.calls.call_log import CallLog, to_call_ref
 from epochfence.calls.resources import BusyError
-from epochfence.calls.rollback.plan import KnownCall
-from epochfence.calls.rollback.retention import note_of
+from epochfence.calls.rollback.plan import LoadedCall
+from epochfence.calls.rollback.retention import to_outcome_pointer
 from epochfence.calls.run_state import Run
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
@@ -28,7 +28,7 @@ from epochfence.protocol.conventions.holds import (
 from epochfence.protocol.conventions.ledgers import KEEP_WHILE_UNDONE_MS, InnerCallEntry, as_label
 from epochfence.protocol.conventions.relations import OUTER
 
-Change = Callable[[Holds], Release | Override | None]
+HoldsUpdate = Callable[[Holds], Release | Override | None]
 """Returns the entry to append, or None if no change is needed."""
 
 
@@ -36,98 +36,98 @@ class TakenBackInPartError(BusyError):
     """An earlier call with this key is being rolled back, and its undo did not finish within the wait timeout."""
 
     def __init__(self, earlier: str, *, has_undo: bool) -> None:
-        why = f"an earlier call has this key ({earlier}), and it is being taken back"
-        then = "The key is free after the undo of the whole call"
+        problem = f"an earlier call has this key ({earlier}), and it is being taken back"
+        hint = "The key is free after the undo of the whole call"
         if not has_undo:
-            then = "Its tool has no undo, so the key stays taken"
-        EpochfenceError.__init__(self, f"{why}. {then}")
+            hint = "Its tool has no undo, so the key stays taken"
+        EpochfenceError.__init__(self, f"{problem}. {hint}")
 
 
-def override(present: Holds) -> Override | None:
+def override_holds(current: Holds) -> Override | None:
     """Return the entry that ends all holds when a call is undone by id, or None if they have already ended."""
-    return None if present.has_ended else Override()
+    return None if current.has_ended else Override()
 
 
-async def enter_repetition(calls: CallLog, success: Committed, conversation: str | None, outer: Run | None) -> Holds:
+async def record_reuse(call_log: CallLog, success: Committed, conversation: str | None, parent: Run | None) -> Holds:
     """Record a request to reuse a keyed call's result.
 
     Only `is_withheld` and `is_overridden` are meaningful in the returned holds.
     """
-    ledger = calls.ledger(holds.ledger(ref_of(success)))
-    holder = None if outer is None else await _enter_outer_call(calls, success, outer)
+    ledger = call_log.ledger(holds.ledger(to_call_ref(success)))
+    holder = None if parent is None else await _register_with_parent(call_log, success, parent)
     head = None
     if conversation is not None or holder is not None:
         head = await ledger.append(Repetition(conversation and as_label(conversation), holder))
     # The `withheld` ledger is a flag, set by closing it. It saves reading all holds in the common case.
-    if not await calls.ledger(holds.withheld(ref_of(success))).is_closed():
+    if not await call_log.ledger(holds.withheld(to_call_ref(success))).is_closed():
         return Holds()
-    entries = await ledger.entries(head or await ledger.head())
-    return holds.fold((numbered.entry for numbered in entries), None)
+    entries = await ledger.read_records(head or await ledger.fetch_head())
+    return holds.fold((record.entry for record in entries), None)
 
 
-async def _enter_outer_call(calls: CallLog, success: Committed, outer: Run) -> Holder | None:
+async def _register_with_parent(call_log: CallLog, success: Committed, parent: Run) -> Holder | None:
     """List the reused call as nested in `parent`. Return the new holder, or None if the parent's undo has started.
 
     This must be written before the hold, so that the parent's undo finds every hold that it has to release.
     """
-    lineage = as_label(str(outer.lineage))
-    call = await calls.tool_call(success.call_id, success.incarnation)
-    entry = InnerCallEntry(success.call_id, call.tool, outer.lineage.call_id)
-    entered = await calls.ledger(ledgers.inner(lineage)).append(entry, keep_ms=outer.tool.quiet_ms)
-    if entered is None or not entered.accepted:
+    lineage = as_label(str(parent.lineage))
+    call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
+    entry = InnerCallEntry(success.call_id, call.tool, parent.lineage.call_id)
+    head = await call_log.ledger(ledgers.inner(lineage)).append(entry, keep_ms=parent.tool.quiet_ms)
+    if head is None or not head.accepted:
         return None
-    outer.inner.append(success.call_id)
-    return Holder(outer.lineage.call_id, lineage)
+    parent.nested_call_ids.append(success.call_id)
+    return Holder(parent.lineage.call_id, lineage)
 
 
 class HoldsLedger:
     """A cached view of one call's holds. In a preview, updates are applied only in memory."""
 
-    def __init__(self, calls: CallLog, found: KnownCall, *, is_preview: bool) -> None:
-        self._calls = calls
-        self._found = found
-        self._ledger = calls.ledger(holds.ledger(ref_of(found.state)))
-        self._withheld = calls.ledger(holds.withheld(ref_of(found.state)))
-        self._outer = found.call.labels.get(OUTER)
+    def __init__(self, call_log: CallLog, loaded: LoadedCall, *, is_preview: bool) -> None:
+        self._call_log = call_log
+        self._loaded = loaded
+        self._ledger = call_log.ledger(holds.ledger(to_call_ref(loaded.state)))
+        self._withheld_flag = call_log.ledger(holds.withheld(to_call_ref(loaded.state)))
+        self._parent_id = loaded.call.labels.get(OUTER)
         self._is_preview = is_preview
         self._entries: list[HoldsEntry] = []
-        self._count: int | None = None
+        self._entry_count: int | None = None
         """None if the ledger must be read: initially, and after an unacknowledged append."""
 
-    async def changed(self, *changes: Change) -> Holds:
+    async def update(self, *updates: HoldsUpdate) -> Holds:
         """Apply the updates, retrying on conflict, and return the resulting holds."""
-        if self._count is None:
+        if self._entry_count is None:
             await self._read()
-        for change in changes:
-            while (entry := change(self._holds())) is not None:
+        for update in updates:
+            while (entry := update(self._fold_holds())) is not None:
                 await self._append(entry)
-        return self._holds()
+        return self._fold_holds()
 
-    def _holds(self) -> Holds:
-        return holds.fold(self._entries, self._outer)
+    def _fold_holds(self) -> Holds:
+        return holds.fold(self._entries, self._parent_id)
 
     async def _read(self) -> None:
-        head = await self._ledger.head()
-        self._entries = [numbered.entry for numbered in await self._ledger.entries(head)]
-        self._count = 0 if head is None else head.count
+        head = await self._ledger.fetch_head()
+        self._entries = [record.entry for record in await self._ledger.read_records(head)]
+        self._entry_count = 0 if head is None else head.count
 
     async def _append(self, entry: Release | Override) -> None:
         """Append the entry, or reread the ledger if another writer got there first."""
         if self._is_preview:
             self._entries.append(entry)
             return
-        count = self._count
+        count = self._entry_count
         assert count is not None, "the ledger has been read"
-        self._count = None
+        self._entry_count = None
         if isinstance(entry, Release) and entry.is_last and entry.holder != OPENER:
             await self._record_last_release(entry.group)
         if isinstance(entry, Override) or entry.is_last:
-            await self._withheld.close(keep_ms=KEEP_WHILE_UNDONE_MS)
+            await self._withheld_flag.close(keep_ms=KEEP_WHILE_UNDONE_MS)
         head = await self._ledger.append(entry, expect=count)
         # No head means that the log does not support ledgers, so there can be no other holders.
         if head is None or head.accepted:
             self._entries.append(entry)
-            self._count = count + 1
+            self._entry_count = count + 1
         else:
             await self._read()
 
@@ -136,7 +136,7 @@ class HoldsLedger:
 
         Otherwise a crash right after the release could leave the call with neither a holder nor an undo.
         """
-        state, call = self._found
-        note = note_of(state) if self._calls.forgets_by_time else None
-        entry = LastReleased(call.call_id, call.tool, note)
-        await self._calls.ledger(holds.last_released(group)).append(entry, keep_ms=KEEP_WHILE_UNDONE_MS)
+        state, call = self._loaded
+        pointer = to_outcome_pointer(state) if self._call_log.expires_by_time else None
+        entry = LastReleased(call.call_id, call.tool, pointer)
+        await self._call_log.ledger(holds.last_released(group)).append(entry, keep_ms=KEEP_WHILE_UNDONE_MS)

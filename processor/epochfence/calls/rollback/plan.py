@@ -31,8 +31,8 @@ from enum import Enum, auto
 from itertools import chain, takewhile
 from typing import NamedTuple
 
-from epochfence.calls.call_log import TRANSACTION, Opened, kind_of, ref_of
-from epochfence.calls.rollback.reports import Obstacle, UndoResult, WhyNotUndone
+from epochfence.calls.call_log import TRANSACTION, OpenedState, parse_call_kind, to_call_ref
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
 from epochfence.clients.outcomes import Committed, Failed, Kept
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.holds import OPENER, Holder, Holds
@@ -45,31 +45,31 @@ _NO_LINEAGE = ""
 # ---- inputs ----------------------------------------------------------------------------------------------------------
 
 
-class Listed(NamedTuple):
+class RollbackCandidate(NamedTuple):
     """A reference to a call, taken from an entry in a conversation's or parent call's ledger."""
 
     call_id: str
     tool: str = ""
     at_ms: int | None = None
-    belongs: Callable[[ToolCall], bool] = lambda _: True
+    is_owned: Callable[[ToolCall], bool] = lambda _: True
     """Tests whether that conversation or parent opened the call, as opposed to reusing its result."""
-    number: int = 0
-    may_have_an_undo: bool = True
+    entry_number: int = 0
+    may_have_undo_call: bool = True
     """False if the conversation shows that no rollback of this call has started."""
 
 
-class KnownCall(NamedTuple):
+class LoadedCall(NamedTuple):
     """A call that may have an effect, or a suspended run that may have made nested calls."""
 
-    state: Opened
+    state: OpenedState
     call: ToolCall
 
     @property
     def lineage(self) -> str:
-        return self.call.labels.get(LINEAGE) or as_label(str(ref_of(self.state)))
+        return self.call.labels.get(LINEAGE) or as_label(str(to_call_ref(self.state)))
 
     @property
-    def has_asked(self) -> bool:
+    def is_suspended(self) -> bool:
         """Whether the run stopped to ask for user input. Other settled failures are loaded as NO_EFFECT instead."""
         return isinstance(self.state, Failed) and not self.state.unsettled
 
@@ -80,53 +80,53 @@ class KnownCall(NamedTuple):
         Keyed transactions are excluded: repeating one reruns its block, and each nested call is deduplicated
         separately.
         """
-        return KEY in self.call.labels and kind_of(self.call.call_id) != TRANSACTION
+        return KEY in self.call.labels and parse_call_kind(self.call.call_id) != TRANSACTION
 
 
-class Gone(Enum):
+class MissingCall(Enum):
     """Why there is no `LoadedCall` for a call_id."""
 
-    ABSENT = auto()
-    FORGOTTEN = auto()
+    NO_EFFECT = auto()
+    EXPIRED = auto()
 
 
 @dataclass
-class PlanFacts:
+class PlanInputs:
     """What has been read from the log so far."""
 
-    calls: dict[str, KnownCall | Gone] = field(default_factory=dict)
-    continued_by: dict[str, KnownCall] = field(default_factory=dict)
+    calls: dict[str, LoadedCall | MissingCall] = field(default_factory=dict)
+    resumed_by: dict[str, LoadedCall] = field(default_factory=dict)
     """By lineage: the run that resumed a suspended one."""
-    inner_calls: dict[str, Sequence[Listed]] = field(default_factory=dict)
+    nested_calls: dict[str, Sequence[RollbackCandidate]] = field(default_factory=dict)
     """By lineage: the calls in a closed ledger, oldest first."""
     is_closed: dict[str, bool] = field(default_factory=dict)
     """By lineage: whether the undo of the call has begun."""
     holds: dict[str, Holds] = field(default_factory=dict)
     """The holds of each keyed call, by call_id."""
-    last_released: Sequence[Listed] | None = ()
+    last_released: Sequence[RollbackCandidate] | None = ()
     """Calls whose last hold this plan released. Reset to None, forcing a reread, whenever a call is found missing."""
 
 
 class ScopeKind(Enum):
     ROLLBACK = auto()
-    INNER_CALLS = auto()
+    NESTED_CALLS = auto()
     ONE_CALL = auto()
     """Undo a call by id, overriding any holds on it."""
 
 
-class Scope(NamedTuple):
+class RollbackScope(NamedTuple):
     """What to roll back."""
 
     kind: ScopeKind
     group: str = ""
     """The rollback's own call_id, or the parent's lineage for NESTED_CALLS."""
-    listed: Sequence[Listed] = ()
+    listed: Sequence[RollbackCandidate] = ()
     """The selected calls, oldest first."""
-    asking: Collection[str] = ()
+    requester_ids: Collection[str] = ()
     """The running calls whose tools requested the rollback."""
     earlier_rollbacks: Sequence[str] = ()
     """Earlier rollbacks of the conversation whose saved outcome pointers (see `retention`) are still valid."""
-    replaced: Sequence[Listed] = ()
+    replaced: Sequence[RollbackCandidate] = ()
     """Selected calls that have expired, and whose ids now belong to newer calls."""
 
 
@@ -136,10 +136,10 @@ class Scope(NamedTuple):
 class UndoStep(NamedTuple):
     """A call to undo, or one that cannot be undone because of `blocker`. `loaded` is None if it has expired."""
 
-    listed: Listed
-    found: KnownCall | None
-    obstacle: Obstacle | None = None
-    within: str | None = None
+    listed: RollbackCandidate
+    loaded: LoadedCall | None
+    blocker: Blocker | None = None
+    parent_lineage: str | None = None
     """Set if the parent call is being undone too."""
     group: str = ""
     """The audit checks the order of a group's undos against their entry numbers. Empty if no order is guaranteed."""
@@ -147,29 +147,29 @@ class UndoStep(NamedTuple):
     @property
     def order(self) -> Order:
         """The value of the undo call's ORDER label."""
-        assert self.found is not None, "a forgotten call is not undone"
-        return Order(self.found.state.incarnation, self.listed.number if self.group else 0, self.group)
+        assert self.loaded is not None, "a forgotten call is not undone"
+        return Order(self.loaded.state.incarnation, self.listed.entry_number if self.group else 0, self.group)
 
 
-def replaced_steps(scope: Scope, steps: Sequence[UndoStep]) -> list[UndoStep]:
+def build_replaced_steps(scope: RollbackScope, steps: Sequence[UndoStep]) -> list[UndoStep]:
     """Return a blocked step for each replaced call that `steps` does not already list as expired, newest first."""
-    named = {step.listed.call_id for step in steps if step.found is None}
-    forgotten = Obstacle(WhyNotUndone.FORGOTTEN)
-    return [UndoStep(listed, None, forgotten) for listed in reversed(scope.replaced) if listed.call_id not in named]
+    expired_ids = {step.listed.call_id for step in steps if step.loaded is None}
+    expired = Blocker(NotUndoneReason.EXPIRED)
+    return [UndoStep(listed, None, expired) for listed in reversed(scope.replaced) if listed.call_id not in expired_ids]
 
 
 @dataclass
-class Pending:
+class PendingIO:
     """The reads and writes that must be performed before a plan is final."""
 
-    calls: dict[str, Listed] = field(default_factory=dict)
+    calls: dict[str, RollbackCandidate] = field(default_factory=dict)
     ledgers_to_read: dict[str, None] = field(default_factory=dict)
     ledgers_to_close: dict[str, None] = field(default_factory=dict)
     """Both are ordered sets of lineages."""
     releases: dict[str, list[Holder]] = field(default_factory=dict)
     """By call_id: the holders to release. An empty list only reads the holds."""
-    override: str | None = None
-    reads_last_released: bool = False
+    override_call_id: str | None = None
+    needs_last_released: bool = False
 
     def __bool__(self) -> bool:
         return any(vars(self).values())
@@ -179,27 +179,27 @@ class UndoPlan(NamedTuple):
     """The steps, newest call first. Calls without an effect are omitted."""
 
     steps: list[UndoStep]
-    pending: Pending
+    pending: PendingIO
 
 
-def decide(scope: Scope, facts: PlanFacts) -> UndoPlan:
+def build_plan(scope: RollbackScope, inputs: PlanInputs) -> UndoPlan:
     """Plan as far as `inputs` allow. The steps are final only if nothing is pending."""
-    return _PlanMaker(scope, facts).plan()
+    return _PlanBuilder(scope, inputs).build()
 
 
-def left_to_others(steps: Sequence[UndoStep], facts: PlanFacts) -> list[UndoResult]:
+def find_retained_shared_calls(steps: Sequence[UndoStep], inputs: PlanInputs) -> list[UndoResult]:
     """Return the keyed calls that remain in effect and have no step, because the undone calls only reused them."""
     seen = {step.listed.call_id for step in steps}
-    left = []
-    for listed in chain.from_iterable(facts.inner_calls.values()):
-        found = facts.calls.get(listed.call_id)
-        if listed.call_id in seen or not isinstance(found, KnownCall) or not found.is_keyed or found.has_asked:
+    retained = []
+    for listed in chain.from_iterable(inputs.nested_calls.values()):
+        loaded = inputs.calls.get(listed.call_id)
+        if listed.call_id in seen or not isinstance(loaded, LoadedCall) or not loaded.is_keyed or loaded.is_suspended:
             continue
         seen.add(listed.call_id)
-        obstacle = _own_obstacle(found) or _holder_of(facts.holds.get(listed.call_id))
-        if obstacle is not None:
-            left.append(UndoResult(listed.call_id, found.call.tool, obstacle))
-    return left
+        blocker = _find_permanent_blocker(loaded) or _find_hold_blocker(inputs.holds.get(listed.call_id))
+        if blocker is not None:
+            retained.append(UndoResult(listed.call_id, loaded.call.tool, blocker))
+    return retained
 
 
 class _EntryOrder(NamedTuple):
@@ -209,133 +209,146 @@ class _EntryOrder(NamedTuple):
     numbers: tuple[int, ...] = ()
 
 
-class _Enclosure(Enum):
+class _AncestorCheck(Enum):
     """The result of `_check_keyed_ancestor` when it has found no blocker."""
 
-    NONE = auto()
+    UNBLOCKED = auto()
     PENDING = auto()
 
 
-class _Reached(NamedTuple):
+class _Candidate(NamedTuple):
     """A call that the traversal has reached, with its position in the undo order."""
 
-    listed: Listed
-    place: _EntryOrder
+    listed: RollbackCandidate
+    position: _EntryOrder
     group: str
-    within: str | None = None
+    parent_lineage: str | None = None
 
 
-def _in_order(calls: Sequence[Listed], above: _EntryOrder, group: str, within: str | None) -> Iterator[_Reached]:
-    at_ms = above.at_ms
+def _to_candidates(
+    calls: Sequence[RollbackCandidate], parent_position: _EntryOrder, group: str, parent_lineage: str | None
+) -> Iterator[_Candidate]:
+    at_ms = parent_position.at_ms
     for listed in calls:
         # Broker clocks differ, so force the timestamps to follow ledger order.
         at_ms = max(at_ms, listed.at_ms or 0)
-        yield _Reached(listed, _EntryOrder(at_ms, (*above.numbers, listed.number)), group, within)
+        yield _Candidate(
+            listed, _EntryOrder(at_ms, (*parent_position.numbers, listed.entry_number)), group, parent_lineage
+        )
 
 
-class _PlanMaker:
+class _PlanBuilder:
     """The state of one `build_plan` pass."""
 
-    def __init__(self, scope: Scope, facts: PlanFacts) -> None:
+    def __init__(self, scope: RollbackScope, inputs: PlanInputs) -> None:
         self._scope = scope
-        self._facts = facts
-        self._pending = Pending()
+        self._inputs = inputs
+        self._pending = PendingIO()
         self._steps: dict[str, tuple[_EntryOrder, UndoStep]] = {}
-        self._going: set[str] = set()
-        self._repeated: deque[tuple[KnownCall, str]] = deque()
+        self._ids_to_undo: set[str] = set()
+        self._reused_calls: deque[tuple[LoadedCall, str]] = deque()
         """Queue of (keyed call, lineage of a parent that reused it and is being undone)."""
-        self._chosen = {
-            reached.listed.call_id: reached for reached in _in_order(scope.listed, _EntryOrder(), scope.group, None)
+        self._selected = {
+            candidate.listed.call_id: candidate
+            for candidate in _to_candidates(scope.listed, _EntryOrder(), scope.group, None)
         }
 
-    def plan(self) -> UndoPlan:
-        for call_id in self._scope.asking:
+    def build(self) -> UndoPlan:
+        for call_id in self._scope.requester_ids:
             # Load the requester, because it may have resumed a suspended run.
-            self._fact(Listed(call_id))
-        if self._scope.kind is ScopeKind.INNER_CALLS:
-            self._release_inner_calls(self._scope.group, _EntryOrder(), is_ordered=True)
-        for reached in self._chosen.values():
-            self._release_chosen(reached)
-        self._take_up_last_releases()
-        while self._repeated:
-            self._release_repeated(*self._repeated.popleft())
-        newest_first = sorted(self._steps.values(), key=lambda placed: placed[0], reverse=True)
+            self._get_or_request_call(RollbackCandidate(call_id))
+        if self._scope.kind is ScopeKind.NESTED_CALLS:
+            self._release_nested_calls(self._scope.group, _EntryOrder(), is_ordered=True)
+        for candidate in self._selected.values():
+            self._release_selected(candidate)
+        self._resume_last_releases()
+        while self._reused_calls:
+            self._release_reused(*self._reused_calls.popleft())
+        newest_first = sorted(self._steps.values(), key=lambda item: item[0], reverse=True)
         return UndoPlan([step for _, step in newest_first], self._pending)
 
     # ---- rule 1: releases -------------------------------------------------------------------------------------------
 
-    def _release_chosen(self, reached: _Reached) -> None:
+    def _release_selected(self, candidate: _Candidate) -> None:
         """Release a call that the scope lists, unless a keyed ancestor blocks that (rule 3)."""
-        found = self._effect_of(reached)
-        if found is None or found.call.call_id in self._going or not reached.listed.belongs(found.call):
+        loaded = self._resolve_candidate(candidate)
+        if loaded is None or loaded.call.call_id in self._ids_to_undo or not candidate.listed.is_owned(loaded.call):
             return
-        enclosure = self._enclosure_of(found)
-        if enclosure is _Enclosure.NONE:
-            self._release_opened(reached, found)
-        elif isinstance(enclosure, Obstacle) and not found.has_asked:
-            self._add(reached, found, enclosure)
+        ancestor_check = self._check_keyed_ancestor(loaded)
+        if ancestor_check is _AncestorCheck.UNBLOCKED:
+            self._release_owned(candidate, loaded)
+        elif isinstance(ancestor_check, Blocker) and not loaded.is_suspended:
+            self._set_step(candidate, loaded, ancestor_check)
 
-    def _release_opened(self, reached: _Reached, found: KnownCall) -> None:
+    def _release_owned(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         """Release the opener's hold, and schedule the undo unless the call has a blocker or another holder.
 
         A suspended run has no effect of its own. Its nested calls are released unless a later run has resumed it.
         """
-        if found.has_asked:
-            if found.lineage not in self._facts.continued_by:
-                self._release_inner_calls(found.lineage, reached.place, is_ordered=bool(reached.group))
-        elif (obstacle := _own_obstacle(found)) is not None:
-            self._add(reached, found, obstacle)
-        elif not found.is_keyed:
-            self._let_go(reached, found)
-        elif self._scope.kind is ScopeKind.ONE_CALL and found.call.call_id in self._chosen:
-            self._override(reached, found)
-        elif (holds := self._holds_after_release(found, OPENER)) is not None:
+        if loaded.is_suspended:
+            if loaded.lineage not in self._inputs.resumed_by:
+                self._release_nested_calls(loaded.lineage, candidate.position, is_ordered=bool(candidate.group))
+        elif (blocker := _find_permanent_blocker(loaded)) is not None:
+            self._set_step(candidate, loaded, blocker)
+        elif not loaded.is_keyed:
+            self._schedule_undo(candidate, loaded)
+        elif self._scope.kind is ScopeKind.ONE_CALL and loaded.call.call_id in self._selected:
+            self._override_holds(candidate, loaded)
+        elif (holds := self._holds_after_release(loaded, OPENER)) is not None:
             if holds.was_shared:
-                reached = reached._replace(group="")  # another request may undo it, at any time
-            if holds.has_ended or self._is_closed(found.lineage):
-                self._let_go(reached, found)
+                candidate = candidate._replace(group="")  # another request may undo it, at any time
+            if holds.has_ended or self._is_closed(loaded.lineage):
+                self._schedule_undo(candidate, loaded)
             else:
-                self._add(reached, found, _holder_of(holds))
+                self._set_step(candidate, loaded, _find_hold_blocker(holds))
 
-    def _override(self, reached: _Reached, found: KnownCall) -> None:
+    def _override_holds(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         """Request that all holds on a keyed call be ended, and schedule its undo once they are."""
-        holds = self._facts.holds.get(found.call.call_id)
+        holds = self._inputs.holds.get(loaded.call.call_id)
         if holds is None or not holds.has_ended:
-            self._pending.override = found.call.call_id
+            self._pending.override_call_id = loaded.call.call_id
         else:
-            self._let_go(reached, found)
+            self._schedule_undo(candidate, loaded)
 
-    def _take_up_last_releases(self) -> None:
+    def _resume_last_releases(self) -> None:
         """Queue the calls whose last hold was released by an earlier run of this plan.
 
         The plan that releases the last hold must undo the call. After a crash the holder may already be undone, so the
         traversal alone would no longer reach the call.
         """
-        if self._facts.last_released is None:
-            self._pending.reads_last_released = True
+        if self._inputs.last_released is None:
+            self._pending.needs_last_released = True
             return
-        for listed in self._facts.last_released:
-            found = self._effect_of(_Reached(listed, _EntryOrder(), ""))
-            if found is not None:
-                self._repeated.append((found, _NO_LINEAGE))
+        for listed in self._inputs.last_released:
+            loaded = self._resolve_candidate(_Candidate(listed, _EntryOrder(), ""))
+            if loaded is not None:
+                self._reused_calls.append((loaded, _NO_LINEAGE))
 
-    def _release_repeated(self, found: KnownCall, lineage: str) -> None:
+    def _release_reused(self, loaded: LoadedCall, lineage: str) -> None:
         """Release a parent's hold on a call that it reused. Undo the call if this plan released the last hold."""
-        if found.call.call_id in self._going or found.has_asked or _own_obstacle(found) is not None:
+        if (
+            loaded.call.call_id in self._ids_to_undo
+            or loaded.is_suspended
+            or _find_permanent_blocker(loaded) is not None
+        ):
             return
-        holds = self._holds_after_release(found, None, lineage)
+        holds = self._holds_after_release(loaded, None, lineage)
         if holds is None or holds.last_release is None:
             return
-        is_ours = holds.last_release.group == self._scope.group
-        is_asked_again = self._scope.kind is not ScopeKind.INNER_CALLS and holds.last_release.holder.lineage == lineage
-        if is_ours or is_asked_again:
-            listed = Listed(found.call.call_id, found.call.tool, found.call.occurred_at_ms)
-            self._let_go(_Reached(listed, _EntryOrder(found.call.occurred_at_ms, (0,)), ""), found)
+        is_released_by_this_plan = holds.last_release.group == self._scope.group
+        is_repeated_request = (
+            self._scope.kind is not ScopeKind.NESTED_CALLS and holds.last_release.holder.lineage == lineage
+        )
+        if is_released_by_this_plan or is_repeated_request:
+            listed = RollbackCandidate(loaded.call.call_id, loaded.call.tool, loaded.call.occurred_at_ms)
+            self._schedule_undo(_Candidate(listed, _EntryOrder(loaded.call.occurred_at_ms, (0,)), ""), loaded)
 
-    def _holds_after_release(self, found: KnownCall, opener: Holder | None, lineage: str = _NO_LINEAGE) -> Holds | None:
+    def _holds_after_release(
+        self, loaded: LoadedCall, opener: Holder | None, lineage: str = _NO_LINEAGE
+    ) -> Holds | None:
         """Request the release of the opener's or lineage's hold, and of stale holds. Return None while pending."""
-        call_id = found.call.call_id
-        holds = self._facts.holds.get(call_id)
+        call_id = loaded.call.call_id
+        holds = self._inputs.holds.get(call_id)
         if holds is None:
             self._pending.releases.setdefault(call_id, [])
             return None
@@ -345,137 +358,140 @@ class _PlanMaker:
         released = [holder for holder in holders if holder == opener or holder.lineage == lineage]
         if not released and OPENER not in holds.holders:
             # There may be thousands of holders. Stop at the first live one, which is enough to keep the call.
-            released = list(takewhile(self._has_let_go, holders))
+            released = list(takewhile(self._is_stale_holder, holders))
         if not released:
             return holds
         self._pending.releases.setdefault(call_id, []).extend(released)
         return None
 
-    def _has_let_go(self, holder: Holder) -> bool:
+    def _is_stale_holder(self, holder: Holder) -> bool:
         """Whether the holder has no effect or its undo has started. An expired holder may still be live.
 
         Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
         holds that version 0.3.0 never released.
         """
-        fact = self._fact(Listed(holder.call_id))
-        if fact is Gone.ABSENT:
+        loaded = self._get_or_request_call(RollbackCandidate(holder.call_id))
+        if loaded is MissingCall.NO_EFFECT:
             return True
         lineage = holder.lineage
-        if lineage is None and isinstance(fact, KnownCall):
-            lineage = fact.lineage
+        if lineage is None and isinstance(loaded, LoadedCall):
+            lineage = loaded.lineage
         return lineage is not None and self._is_closed(lineage) is True
 
     # ---- rule 2: undoing a call releases its nested calls ------------------------------------------------------------
 
-    def _let_go(self, reached: _Reached, found: KnownCall) -> None:
-        self._going.add(found.call.call_id)
-        self._add(reached, found, None)
-        is_ordered = bool(reached.group) or self._scope.kind is ScopeKind.ONE_CALL
-        self._release_inner_calls(found.lineage, reached.place, is_ordered=is_ordered)
+    def _schedule_undo(self, candidate: _Candidate, loaded: LoadedCall) -> None:
+        self._ids_to_undo.add(loaded.call.call_id)
+        self._set_step(candidate, loaded, None)
+        is_ordered = bool(candidate.group) or self._scope.kind is ScopeKind.ONE_CALL
+        self._release_nested_calls(loaded.lineage, candidate.position, is_ordered=is_ordered)
 
-    def _release_inner_calls(self, lineage: str, place: _EntryOrder, *, is_ordered: bool) -> None:
+    def _release_nested_calls(self, lineage: str, position: _EntryOrder, *, is_ordered: bool) -> None:
         """Release the calls that a parent opened, and queue the keyed calls that it only reused."""
-        inner_calls = self._facts.inner_calls.get(lineage)
-        if inner_calls is None:
+        nested_calls = self._inputs.nested_calls.get(lineage)
+        if nested_calls is None:
             self._pending.ledgers_to_close[lineage] = None
             return
-        for reached in _in_order(inner_calls, place, lineage, lineage):
-            found = self._effect_of(reached)
-            if found is None:
+        for candidate in _to_candidates(nested_calls, position, lineage, lineage):
+            loaded = self._resolve_candidate(candidate)
+            if loaded is None:
                 continue
-            if reached.listed.belongs(found.call):
-                self._release_inner_call(reached, found, is_ordered=is_ordered)
-            elif found.is_keyed:
-                self._repeated.append((found, lineage))
+            if candidate.listed.is_owned(loaded.call):
+                self._release_nested_call(candidate, loaded, is_ordered=is_ordered)
+            elif loaded.is_keyed:
+                self._reused_calls.append((loaded, lineage))
 
-    def _release_inner_call(self, reached: _Reached, found: KnownCall, *, is_ordered: bool) -> None:
-        call_id = found.call.call_id
+    def _release_nested_call(self, candidate: _Candidate, loaded: LoadedCall, *, is_ordered: bool) -> None:
+        call_id = loaded.call.call_id
         # A resumed run is listed after its nested calls, so they may already be scheduled. Just record their parent.
-        if call_id in self._going:
-            place, step = self._steps[call_id]
-            self._steps[call_id] = place, step._replace(within=reached.within)
+        if call_id in self._ids_to_undo:
+            position, step = self._steps[call_id]
+            self._steps[call_id] = position, step._replace(parent_lineage=candidate.parent_lineage)
             return
-        chosen = self._chosen.get(call_id)
-        if chosen is not None and chosen.listed.belongs(found.call):
-            reached = chosen._replace(within=reached.within)
+        selected = self._selected.get(call_id)
+        if selected is not None and selected.listed.is_owned(loaded.call):
+            candidate = selected._replace(parent_lineage=candidate.parent_lineage)
         if not is_ordered:
-            reached = reached._replace(group="")
-        self._release_opened(reached, found)
+            candidate = candidate._replace(group="")
+        self._release_owned(candidate, loaded)
 
     # ---- rule 3: keyed calls are all or nothing ----------------------------------------------------------------------
 
-    def _enclosure_of(self, found: KnownCall) -> Obstacle | _Enclosure:
+    def _check_keyed_ancestor(self, loaded: LoadedCall) -> Blocker | _AncestorCheck:
         """Walk up to the nearest keyed ancestor. It blocks this call, unless an undo has started along the path."""
-        way = [found]
-        obstacle = None
-        while obstacle is None:
-            outer_id = way[-1].call.labels.get(OUTER)
+        path = [loaded]
+        blocker = None
+        while blocker is None:
+            parent_id = path[-1].call.labels.get(OUTER)
             # Parent labels can form a cycle.
-            if outer_id is None or any(link.call.call_id == outer_id for link in way):
-                return _Enclosure.NONE
-            outer = self._fact(Listed(outer_id))
-            if outer is None:
-                return _Enclosure.PENDING
-            if isinstance(outer, KnownCall):
-                outer = self._facts.continued_by.get(outer.lineage, outer)
-                if outer.call.call_id in self._scope.asking:
-                    return _Enclosure.NONE
-                way.append(outer)
-                if outer.is_keyed and not outer.has_asked:
-                    obstacle = Obstacle(WhyNotUndone.PART_OF_A_KEYED_CALL, outer.call.call_id)
-            elif outer is Gone.FORGOTTEN and self._scope.kind is ScopeKind.ROLLBACK:
-                obstacle = Obstacle(WhyNotUndone.FORGOTTEN)  # it may have had a key, and holders
+            if parent_id is None or any(link.call.call_id == parent_id for link in path):
+                return _AncestorCheck.UNBLOCKED
+            parent = self._get_or_request_call(RollbackCandidate(parent_id))
+            if parent is None:
+                return _AncestorCheck.PENDING
+            if isinstance(parent, LoadedCall):
+                parent = self._inputs.resumed_by.get(parent.lineage, parent)
+                if parent.call.call_id in self._scope.requester_ids:
+                    return _AncestorCheck.UNBLOCKED
+                path.append(parent)
+                if parent.is_keyed and not parent.is_suspended:
+                    blocker = Blocker(NotUndoneReason.PART_OF_KEYED_CALL, parent.call.call_id)
+            elif parent is MissingCall.EXPIRED and self._scope.kind is ScopeKind.ROLLBACK:
+                blocker = Blocker(NotUndoneReason.EXPIRED)  # it may have had a key, and holders
             else:
-                return _Enclosure.NONE
-        closed = [self._is_closed(link.lineage) for link in way]
+                return _AncestorCheck.UNBLOCKED
+        closed = [self._is_closed(link.lineage) for link in path]
         if True in closed:
-            return _Enclosure.NONE
-        return _Enclosure.PENDING if None in closed else obstacle
+            return _AncestorCheck.UNBLOCKED
+        return _AncestorCheck.PENDING if None in closed else blocker
 
     # ---- helpers -----------------------------------------------------------------------------------------------------
 
-    def _fact(self, listed: Listed) -> KnownCall | Gone | None:
+    def _get_or_request_call(self, listed: RollbackCandidate) -> LoadedCall | MissingCall | None:
         """Return the call if it has been read. Otherwise add it to the pending reads and return None."""
-        fact = self._facts.calls.get(listed.call_id)
-        if fact is None and (listed.at_ms is not None or listed.call_id not in self._pending.calls):
+        loaded = self._inputs.calls.get(listed.call_id)
+        if loaded is None and (listed.at_ms is not None or listed.call_id not in self._pending.calls):
             self._pending.calls[listed.call_id] = listed
-        return fact
+        return loaded
 
     def _is_closed(self, lineage: str) -> bool | None:
         """Whether the parent's undo has started. If that is unknown, add a pending read and return None."""
-        is_closed = self._facts.is_closed.get(lineage)
+        is_closed = self._inputs.is_closed.get(lineage)
         if is_closed is None:
             self._pending.ledgers_to_read[lineage] = None
         return is_closed
 
-    def _effect_of(self, reached: _Reached) -> KnownCall | None:
+    def _resolve_candidate(self, candidate: _Candidate) -> LoadedCall | None:
         """Return the call if it is loaded and may have an effect. Add a blocked step if it has expired."""
-        fact = self._fact(reached.listed)
-        if fact is Gone.FORGOTTEN:
-            self._add(reached, None, Obstacle(WhyNotUndone.FORGOTTEN))
-        return fact if isinstance(fact, KnownCall) else None
+        loaded = self._get_or_request_call(candidate.listed)
+        if loaded is MissingCall.EXPIRED:
+            self._set_step(candidate, None, Blocker(NotUndoneReason.EXPIRED))
+        return loaded if isinstance(loaded, LoadedCall) else None
 
-    def _add(self, reached: _Reached, found: KnownCall | None, obstacle: Obstacle | None) -> None:
+    def _set_step(self, candidate: _Candidate, loaded: LoadedCall | None, blocker: Blocker | None) -> None:
         """Add or replace a call's step, preserving a parent that was recorded earlier."""
-        call_id = reached.listed.call_id
-        within = reached.within
-        if within is None and call_id in self._steps:
-            within = self._steps[call_id][1].within
-        self._steps[call_id] = reached.place, UndoStep(reached.listed, found, obstacle, within, reached.group)
+        call_id = candidate.listed.call_id
+        parent_lineage = candidate.parent_lineage
+        if parent_lineage is None and call_id in self._steps:
+            parent_lineage = self._steps[call_id][1].parent_lineage
+        self._steps[call_id] = (
+            candidate.position,
+            UndoStep(candidate.listed, loaded, blocker, parent_lineage, candidate.group),
+        )
 
 
-def _holder_of(holds: Holds | None) -> Obstacle | None:
+def _find_hold_blocker(holds: Holds | None) -> Blocker | None:
     if holds is None or holds.has_ended:
         return None
     if OPENER in holds.holders:
-        return Obstacle(WhyNotUndone.HELD_BY_ITS_OPENER)
-    return Obstacle(WhyNotUndone.HELD, min(holder.call_id for holder in holds.holders))
+        return Blocker(NotUndoneReason.HELD_BY_OPENER)
+    return Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in holds.holders))
 
 
-def _own_obstacle(found: KnownCall) -> Obstacle | None:
+def _find_permanent_blocker(loaded: LoadedCall) -> Blocker | None:
     """Return the reason why no request can undo the call, if there is one. Such a call keeps its holds."""
-    if isinstance(found.state, Kept):
-        return Obstacle(WhyNotUndone.KEPT_BY_A_PERSON)
-    if isinstance(found.state, Committed) and has_no_undo(found.call):
-        return Obstacle(WhyNotUndone.NO_UNDO)
+    if isinstance(loaded.state, Kept):
+        return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
+    if isinstance(loaded.state, Committed) and has_no_undo(loaded.call):
+        return Blocker(NotUndoneReason.NO_UNDO)
     return None

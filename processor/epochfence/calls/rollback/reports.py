@@ -7,26 +7,26 @@ from enum import Enum
 from typing import NamedTuple
 
 
-class WhyNotUndone(Enum):
+class NotUndoneReason(Enum):
     """Why a call's effect may remain. Each value is a message template for `Blocker.detail`."""
 
     NO_UNDO = "no undo"
     HELD = "another call or transaction has got its answer by its key, and still holds it ({})"
-    HELD_BY_ITS_OPENER = "another call or conversation has made it, and still holds it"
-    PART_OF_A_KEYED_CALL = "its outer call {} has a key, and is taken back only as a whole"
-    KEPT_BY_A_PERSON = "a person has decided that its effect stays"
-    OTHER_TOOL = "this fence does not have its tool"
-    NO_PROCESS_HAS_THE_TOOL = "this fence does not have its tool, and no other has begun the undo. It needs a person"
-    FORGOTTEN = "the log has forgotten the call, or never knew it"
-    ID_OF_ITS_UNDO_IS_TAKEN = "the log still has the undo of an expired call with the same id"
+    HELD_BY_OPENER = "another call or conversation has made it, and still holds it"
+    PART_OF_KEYED_CALL = "its outer call {} has a key, and is taken back only as a whole"
+    KEPT_BY_OPERATOR = "a person has decided that its effect stays"
+    TOOL_NOT_REGISTERED = "this fence does not have its tool"
+    NO_PROCESS_HAS_TOOL = "this fence does not have its tool, and no other has begun the undo. It needs a person"
+    EXPIRED = "the log has forgotten the call, or never knew it"
+    UNDO_ID_IN_USE = "the log still has the undo of an expired call with the same id"
     REFUSED = "{}"
     """The undo ran and reported that it cannot succeed. The detail is its message."""
 
 
-class Obstacle(NamedTuple):
+class Blocker(NamedTuple):
     """What prevents a call from being undone."""
 
-    reason: WhyNotUndone
+    reason: NotUndoneReason
     detail: str = ""
 
     def __str__(self) -> str:
@@ -51,8 +51,8 @@ class NotUndone(NamedTuple):
     reason: str
 
     def __str__(self) -> str:
-        named = f"{self.tool} ({self.call_id})" if self.tool else self.call_id
-        return f"{named} was not undone: {self.reason}"
+        subject = f"{self.tool} ({self.call_id})" if self.tool else self.call_id
+        return f"{subject} was not undone: {self.reason}"
 
 
 @dataclass
@@ -74,11 +74,11 @@ class TakenBack:
     def __str__(self) -> str:
         lines = [*map(str, (*self.not_undone, *self.undone))] or ["No call had an effect to undo."]
         if self.complete_since is not None:
-            lines.append(limit_in_words(self.complete_since))
+            lines.append(format_complete_since(self.complete_since))
         return "\n".join(lines)
 
 
-def limit_in_words(complete_since: datetime) -> str:
+def format_complete_since(complete_since: datetime) -> str:
     since = f"{complete_since:%Y-%m-%d %H:%M:%S} UTC"
     return f"This is complete from {since} on. If the conversation had earlier calls, the log has forgotten them."
 
@@ -88,16 +88,16 @@ class UndoResult(NamedTuple):
 
     call_id: str
     tool: str
-    obstacle: Obstacle | None = None
+    blocker: Blocker | None = None
 
-    def in_words(self) -> Undone | NotUndone:
-        if self.obstacle is None:
+    def to_report_entry(self) -> Undone | NotUndone:
+        if self.blocker is None:
             return Undone(self.call_id, self.tool)
-        return NotUndone(self.call_id, self.tool, str(self.obstacle))
+        return NotUndone(self.call_id, self.tool, str(self.blocker))
 
 
-def report_of(results: Iterable[UndoResult]) -> TakenBack:
+def build_report(results: Iterable[UndoResult]) -> TakenBack:
     report = TakenBack()
     for result in results:
-        report.add(result.in_words())
+        report.add(result.to_report_entry())
     return report

@@ -28,8 +28,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TypeVar
 
-from epochfence.calls.call_log import CallLog, Standing, TypedLedger, is_absent, is_over, ref_of
-from epochfence.calls.rollback.plan import Gone, KnownCall, PlanFacts, Scope, ScopeKind
+from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled, to_call_ref
+from epochfence.calls.rollback.plan import LoadedCall, MissingCall, PlanInputs, RollbackScope, ScopeKind
 from epochfence.calls.run_state import Run
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed
@@ -48,22 +48,22 @@ from epochfence.protocol.events import MAX_TIMEOUT_MS
 
 _KEEP_UNDO_OPENED_MS = MAX_TIMEOUT_MS + KEEP_WHILE_OPEN_MS + 24 * 3600 * 1000
 """The longest transaction (30 days), plus the lifetime of its pointers, plus a day for clock skew."""
-_AT_ONCE = 64
+_BATCH_SIZE = 64
 
 Item = TypeVar("Item")
 
 
-async def for_each(items: Iterable[Item], action: Callable[[Item], Awaitable[object]]) -> None:
+async def run_in_batches(items: Iterable[Item], action: Callable[[Item], Awaitable[object]]) -> None:
     """Run `action` on the items in concurrent batches. An error is raised only after its whole batch has finished."""
-    every = list(items)
-    for begin in range(0, len(every), _AT_ONCE):
-        ends = await asyncio.gather(*map(action, every[begin : begin + _AT_ONCE]), return_exceptions=True)
-        for end in ends:
-            if isinstance(end, BaseException):
-                raise end
+    all_items = list(items)
+    for start in range(0, len(all_items), _BATCH_SIZE):
+        results = await asyncio.gather(*map(action, all_items[start : start + _BATCH_SIZE]), return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
 
 
-def note_of(state: Standing) -> int | None:
+def to_outcome_pointer(state: CallState) -> int | None:
     """Return the seq of the decision that has the call's result, or None if it is unknown.
 
     An aborted call maps to NOTHING_TO_UNDO, because it expires only after it is undone or an operator closes it.
@@ -73,198 +73,210 @@ def note_of(state: Standing) -> int | None:
     return NOTHING_TO_UNDO
 
 
-async def note_inner_call(calls: CallLog, outer: Run, tool: str, ended: Standing) -> None:
+async def record_nested_outcome(call_log: CallLog, parent: Run, tool: str, state: CallState) -> None:
     """Save a nested call's pointer, best effort. Without it, undoing the call after it expires needs an operator."""
-    if calls.forgets_by_time:
-        entry = InnerCallEntry(ended.call_id, tool, outer.lineage.call_id, note_of(ended))
+    if call_log.expires_by_time:
+        entry = InnerCallEntry(state.call_id, tool, parent.lineage.call_id, to_outcome_pointer(state))
         with suppress(ClusterError):
-            await calls.ledger(ledgers.inner(str(outer.lineage))).append(entry)
+            await call_log.ledger(ledgers.inner(str(parent.lineage))).append(entry)
 
 
-async def note_undo(calls: CallLog, success: CallRef) -> None:
-    if calls.forgets_by_time:
-        await calls.ledger(ledgers.undo_opened(success)).close(keep_ms=_KEEP_UNDO_OPENED_MS)
+async def mark_undo_opened(call_log: CallLog, success: CallRef) -> None:
+    if call_log.expires_by_time:
+        await call_log.ledger(ledgers.undo_opened(success)).close(keep_ms=_KEEP_UNDO_OPENED_MS)
 
 
-class Memory:
+class PlanRetention:
     """Manages one plan's outcome pointers and extends the lifetime of the ledgers that it needs."""
 
-    def __init__(self, calls: CallLog, scope: Scope) -> None:
-        self._calls = calls
+    def __init__(self, call_log: CallLog, scope: RollbackScope) -> None:
+        self._call_log = call_log
         self._scope = scope
-        self._reach: TypedLedger[Reach] | None = None
+        self._pointer_ledger: TypedLedger[Reach] | None = None
         if scope.group:
-            self._reach = calls.ledger(ledgers.reach(scope.group))
-        self.notes: dict[str, int] = {}
+            self._pointer_ledger = call_log.ledger(ledgers.reach(scope.group))
+        self.pointers: dict[str, int] = {}
         """By call_id. Ledger entries store a pointer as `result_seq`."""
         self._stored: dict[str, int] = {}
         self._stored_elsewhere: dict[str, int] = {}
         """Pointers that a rerun of this plan will find in other ledgers, and that need not be stored again."""
-        self._notes_of_earlier_plans: dict[str, int] | None = None
-        self._ended_undos: list[CallRef] = []
-        self._without_undo = {listed.call_id for listed in scope.listed if not listed.may_have_an_undo}
+        self._earlier_pointers: dict[str, int] | None = None
+        self._already_undone: list[CallRef] = []
+        self._ids_without_undo = {listed.call_id for listed in scope.listed if not listed.may_have_undo_call}
         """Calls known to have no undo call when planning began. This saves the first renewal one query each."""
 
     async def load(self) -> None:
         """Load the pointers that an earlier run of this rollback stored."""
-        if self._reach is not None and self._scope.kind is ScopeKind.ROLLBACK and self._calls.forgets_by_time:
-            self._stored.update(await _notes_in(self._reach))
-            self.notes.update(self._stored)
+        if (
+            self._pointer_ledger is not None
+            and self._scope.kind is ScopeKind.ROLLBACK
+            and self._call_log.expires_by_time
+        ):
+            self._stored.update(await _read_pointers(self._pointer_ledger))
+            self.pointers.update(self._stored)
 
-    def take_note(self, call_id: str, note: int) -> None:
+    def add_pointer(self, call_id: str, pointer: int) -> None:
         """Add a pointer found in a ledger of nested calls or of last releases."""
-        self.notes[call_id] = note
-        if self._scope.kind is ScopeKind.INNER_CALLS:
-            self._stored_elsewhere[call_id] = note
+        self.pointers[call_id] = pointer
+        if self._scope.kind is ScopeKind.NESTED_CALLS:
+            self._stored_elsewhere[call_id] = pointer
 
-    async def note_given_up(self, call_id: str, within: str | None) -> None:
+    async def record_aborted(self, call_id: str, parent_lineage: str | None) -> None:
         """Store NOTHING_TO_UNDO for a call that the plan aborted, for both this plan and the parent's undo."""
-        if not self._calls.forgets_by_time or self.notes.get(call_id) == NOTHING_TO_UNDO:
+        if not self._call_log.expires_by_time or self.pointers.get(call_id) == NOTHING_TO_UNDO:
             return
-        note = Reach({call_id: NOTHING_TO_UNDO})
-        for group in sorted({self._scope.group, within or ""} - {""}):
-            await self._calls.ledger(ledgers.reach(group)).append(note, keep_ms=KEEP_WHILE_UNDONE_MS)
-        self.notes.update(note.notes)
-        self._stored.update(note.notes)
+        entry = Reach({call_id: NOTHING_TO_UNDO})
+        for group in sorted({self._scope.group, parent_lineage or ""} - {""}):
+            await self._call_log.ledger(ledgers.reach(group)).append(entry, keep_ms=KEEP_WHILE_UNDONE_MS)
+        self.pointers.update(entry.notes)
+        self._stored.update(entry.notes)
 
-    async def state(self, call_id: str) -> Standing | Gone | None:
+    async def fetch_state(self, call_id: str) -> CallState | MissingCall | None:
         """Fetch a call's state, falling back on its pointer if it has expired. Return None if it is unknown."""
-        state = await self._calls.state(call_id)
-        if state is None and call_id not in self.notes and self._calls.forgets_by_time:
-            await self._adopt_note(call_id)
-        note = self.notes.get(call_id)
-        if note is None:
+        state = await self._call_log.fetch_state(call_id)
+        if state is None and call_id not in self.pointers and self._call_log.expires_by_time:
+            await self._adopt_pointer(call_id)
+        pointer = self.pointers.get(call_id)
+        if pointer is None:
             return state
-        if note == NOTHING_TO_UNDO:
-            return state or Gone.ABSENT
-        if isinstance(state, Committed | Failed) and state.seq == note:
-            return await self._unless_undone_long_ago(state)
-        noted = await self._calls.state_at(call_id, note)
-        if noted is None or isinstance(noted, Cancelled):
-            return Gone.FORGOTTEN
+        if pointer == NOTHING_TO_UNDO:
+            return state or MissingCall.NO_EFFECT
+        if isinstance(state, Committed | Failed) and state.seq == pointer:
+            return await self._check_expired_undo(state)
+        saved_state = await self._call_log.fetch_state_at(call_id, pointer)
+        if saved_state is None or isinstance(saved_state, Cancelled):
+            return MissingCall.EXPIRED
         if state is not None and not isinstance(state, Cancelled):
             # An undo's id is derived from the call_id, so the old call cannot be undone once a newer call has reused
             # that id.
-            return state if state.incarnation == noted.incarnation else Gone.FORGOTTEN
-        return await self._unless_undone_long_ago(noted)
+            return state if state.incarnation == saved_state.incarnation else MissingCall.EXPIRED
+        return await self._check_expired_undo(saved_state)
 
-    async def _adopt_note(self, call_id: str) -> None:
+    async def _adopt_pointer(self, call_id: str) -> None:
         """Copy an expired call's pointer from an earlier plan or an open undo call."""
-        if self._notes_of_earlier_plans is None:
-            self._notes_of_earlier_plans = await self._read_notes_of_earlier_plans()
-        note = self._notes_of_earlier_plans.get(call_id)
-        if note is None:
-            note = await self._note_of_open_undo(call_id)
-        if note is not None:
-            self.notes[call_id] = note
+        if self._earlier_pointers is None:
+            self._earlier_pointers = await self._read_earlier_pointers()
+        pointer = self._earlier_pointers.get(call_id)
+        if pointer is None:
+            pointer = await self._read_pointer_from_undo(call_id)
+        if pointer is not None:
+            self.pointers[call_id] = pointer
 
-    async def _read_notes_of_earlier_plans(self) -> dict[str, int]:
+    async def _read_earlier_pointers(self) -> dict[str, int]:
         """Read the pointers of this plan's earlier runs, or of the conversation's earlier unfinished rollbacks."""
-        if self._reach is not None and self._scope.kind is ScopeKind.INNER_CALLS:
-            return await _notes_in(self._reach)
-        notes: dict[str, int] = {}
+        if self._pointer_ledger is not None and self._scope.kind is ScopeKind.NESTED_CALLS:
+            return await _read_pointers(self._pointer_ledger)
+        pointers: dict[str, int] = {}
         for rollback in self._scope.earlier_rollbacks:
-            if not is_over(await self._calls.state(rollback)):
-                notes |= await _notes_in(self._calls.ledger(ledgers.reach(rollback)))
-        return notes
+            if not is_settled(await self._call_log.fetch_state(rollback)):
+                pointers |= await _read_pointers(self._call_log.ledger(ledgers.reach(rollback)))
+        return pointers
 
-    async def _note_of_open_undo(self, call_id: str) -> int | None:
+    async def _read_pointer_from_undo(self, call_id: str) -> int | None:
         """Read the pointer from the labels of the call's open undo call, if there is one."""
-        undo = await self._calls.state(undo_id(call_id))
-        if not isinstance(undo, Compensating | Escalated) or is_over(undo):
+        undo = await self._call_log.fetch_state(undo_id(call_id))
+        if not isinstance(undo, Compensating | Escalated) or is_settled(undo):
             return None
         try:
-            return success_seq_of((await self._calls.tool_call(undo.call_id, undo.incarnation)).labels)
+            return success_seq_of((await self._call_log.fetch_tool_call(undo.call_id, undo.incarnation)).labels)
         # Topic retention has deleted the event.
         except LogError:
             return None
 
-    async def _unless_undone_long_ago(self, state: Standing) -> Standing | Gone:
+    async def _check_expired_undo(self, state: CallState) -> CallState | MissingCall:
         """Return NO_EFFECT if the call was undone by an undo call that has since expired, otherwise `state`."""
-        if not isinstance(state, Committed) or await self._calls.state(undo_id(state.call_id)) is not None:
+        if not isinstance(state, Committed) or await self._call_log.fetch_state(undo_id(state.call_id)) is not None:
             return state
-        if not await self._calls.ledger(ledgers.undo_opened(ref_of(state))).is_closed():
+        if not await self._call_log.ledger(ledgers.undo_opened(to_call_ref(state))).is_closed():
             return state
-        if await self._calls.state(undo_id(state.call_id)) is not None:
+        if await self._call_log.fetch_state(undo_id(state.call_id)) is not None:
             # The undo call was opened between the two queries.
             return state
-        self._ended_undos.append(ref_of(state))
-        return Gone.ABSENT
+        self._already_undone.append(to_call_ref(state))
+        return MissingCall.NO_EFFECT
 
-    async def renew_while_waiting(self, facts: PlanFacts) -> None:
+    async def renew_periodically(self, inputs: PlanInputs) -> None:
         """Renew until cancelled, often enough to save a pointer to each newly completed call before it expires."""
-        while self._calls.forgets_by_time:
-            await asyncio.sleep(max(1_000, min(self._calls.surely_remembered_ms, KEEP_WHILE_UNDONE_MS) / 2) / 1000)
-            await retry(lambda: self.renew(facts))
+        while self._call_log.expires_by_time:
+            await asyncio.sleep(
+                max(1_000, min(self._call_log.guaranteed_retention_ms, KEEP_WHILE_UNDONE_MS) / 2) / 1000
+            )
+            await retry(lambda: self.renew(inputs))
 
-    async def renew(self, facts: PlanFacts) -> None:
+    async def renew(self, inputs: PlanInputs) -> None:
         """Store pointers to the plan's calls and extend the lifetime of their ledgers."""
-        if not self._calls.forgets_by_time:
+        if not self._call_log.expires_by_time:
             return
-        await for_each([fact for fact in facts.calls.values() if isinstance(fact, KnownCall)], self._keep_call)
-        await for_each([lineage for lineage, inner in facts.inner_calls.items() if inner], self._keep_inner_calls)
-        if any(folded.last_release is not None for folded in facts.holds.values()):
-            await self._calls.ledger(holds.last_released(self._scope.group)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
-        await for_each(self._ended_undos, lambda success: note_undo(self._calls, success))
-        for call_id, fact in facts.calls.items():
-            if fact is Gone.ABSENT:
-                self.notes.setdefault(call_id, NOTHING_TO_UNDO)
-        await self._store()
-        self._without_undo.clear()
+        await run_in_batches(
+            [loaded for loaded in inputs.calls.values() if isinstance(loaded, LoadedCall)], self._retain_call
+        )
+        await run_in_batches(
+            [lineage for lineage, nested in inputs.nested_calls.items() if nested], self._retain_nested_ledger
+        )
+        if any(call_holds.last_release is not None for call_holds in inputs.holds.values()):
+            await self._call_log.ledger(holds.last_released(self._scope.group)).fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
+        await run_in_batches(self._already_undone, lambda success: mark_undo_opened(self._call_log, success))
+        for call_id, loaded in inputs.calls.items():
+            if loaded is MissingCall.NO_EFFECT:
+                self.pointers.setdefault(call_id, NOTHING_TO_UNDO)
+        await self._store_pointers()
+        self._ids_without_undo.clear()
 
-    async def _keep_call(self, found: KnownCall) -> None:
+    async def _retain_call(self, loaded: LoadedCall) -> None:
         """Record a completed call's pointer, and extend its holds, start and resource ledgers."""
-        call = ref_of(found.state)
-        state = found.state if isinstance(found.state, Committed) else await self._calls.state(call.call_id)
-        may_have_an_undo = isinstance(state, Committed) and call.call_id not in self._without_undo
-        if may_have_an_undo and await self._calls.state(undo_id(call.call_id)) is not None:
+        call_ref = to_call_ref(loaded.state)
+        state = (
+            loaded.state if isinstance(loaded.state, Committed) else await self._call_log.fetch_state(call_ref.call_id)
+        )
+        may_have_undo_call = isinstance(state, Committed) and call_ref.call_id not in self._ids_without_undo
+        if may_have_undo_call and await self._call_log.fetch_state(undo_id(call_ref.call_id)) is not None:
             # Version 0.3.0 does not set this marker when it opens an undo.
-            await note_undo(self._calls, call)
-        has_ended = isinstance(state, Committed | Failed) or is_absent(state)
-        if state is not None and has_ended and (note := note_of(state)) is not None:
-            self.notes[call.call_id] = note
-        if found.is_keyed:
-            await self._calls.ledger(holds.ledger(call)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
-        if CLAIMS in found.call.labels:
-            starts = self._calls.ledger(ledgers.start(call))
-            start = await starts.newest(await starts.head(keep_ms=KEEP_WHILE_UNDONE_MS))
+            await mark_undo_opened(self._call_log, call_ref)
+        has_ended = isinstance(state, Committed | Failed) or has_no_effect(state)
+        if state is not None and has_ended and (pointer := to_outcome_pointer(state)) is not None:
+            self.pointers[call_ref.call_id] = pointer
+        if loaded.is_keyed:
+            await self._call_log.ledger(holds.ledger(call_ref)).fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
+        if CLAIMS in loaded.call.labels:
+            start_ledger = self._call_log.ledger(ledgers.start(call_ref))
+            start = await start_ledger.read_newest_record(await start_ledger.fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS))
             for name in () if start is None else start.entry.claims:
-                await self._calls.ledger(ledgers.resource(name)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
+                await self._call_log.ledger(ledgers.resource(name)).fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
-    async def _keep_inner_calls(self, lineage: str) -> None:
-        await self._calls.ledger(ledgers.inner(lineage)).head(keep_ms=KEEP_WHILE_UNDONE_MS)
+    async def _retain_nested_ledger(self, lineage: str) -> None:
+        await self._call_log.ledger(ledgers.inner(lineage)).fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
 
-    async def _store(self) -> None:
+    async def _store_pointers(self) -> None:
         """Extend the pointer ledger's lifetime and append any unsaved pointers."""
-        known = self._stored_elsewhere | self._stored
-        new = {call_id: note for call_id, note in self.notes.items() if known.get(call_id) != note}
-        if self._reach is None or not (new or self._stored):
+        stored = self._stored_elsewhere | self._stored
+        unsaved = {call_id: pointer for call_id, pointer in self.pointers.items() if stored.get(call_id) != pointer}
+        if self._pointer_ledger is None or not (unsaved or self._stored):
             return
-        head = await self._reach.head(keep_ms=KEEP_WHILE_UNDONE_MS)
+        head = await self._pointer_ledger.fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS)
         if head is None:
             return
-        for part in _parts(new, head.max_body_bytes // 2):
-            await self._reach.append(Reach(part), keep_ms=KEEP_WHILE_UNDONE_MS)
-            self._stored.update(part)
+        for chunk in _split_by_size(unsaved, head.max_body_bytes // 2):
+            await self._pointer_ledger.append(Reach(chunk), keep_ms=KEEP_WHILE_UNDONE_MS)
+            self._stored.update(chunk)
 
 
-async def _notes_in(reach: TypedLedger[Reach]) -> dict[str, int]:
-    notes: dict[str, int] = {}
-    for numbered in await reach.entries(await reach.head()):
-        notes.update(numbered.entry.notes)
-    return notes
+async def _read_pointers(ledger: TypedLedger[Reach]) -> dict[str, int]:
+    pointers: dict[str, int] = {}
+    for record in await ledger.read_records(await ledger.fetch_head()):
+        pointers.update(record.entry.notes)
+    return pointers
 
 
-def _parts(notes: Mapping[str, int], most_bytes: int) -> Iterator[dict[str, int]]:
+def _split_by_size(pointers: Mapping[str, int], max_bytes: int) -> Iterator[dict[str, int]]:
     """Split the pointers into chunks of about `max_bytes` of JSON, so that each fits into a ledger entry."""
-    part: dict[str, int] = {}
+    chunk: dict[str, int] = {}
     size = 0
-    for call_id, note in notes.items():
-        part[call_id] = note
-        size += len(json.dumps([call_id, note]))
-        if size >= most_bytes:
-            yield part
-            part = {}
+    for call_id, pointer in pointers.items():
+        chunk[call_id] = pointer
+        size += len(json.dumps([call_id, pointer]))
+        if size >= max_bytes:
+            yield chunk
+            chunk = {}
             size = 0
-    if part:
-        yield part
+    if chunk:
+        yield chunk

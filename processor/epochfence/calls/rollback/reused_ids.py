@@ -8,41 +8,44 @@ call must belong to the expired one. A rollback reports the expired call and ord
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from epochfence.calls.call_log import CallLog, Numbered
-from epochfence.calls.rollback.retention import for_each
+from epochfence.calls.call_log import CallLog, LedgerRecord
+from epochfence.calls.rollback.retention import run_in_batches
 from epochfence.clients.outcomes import Cancelled
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry
 
-Request = Numbered[CallRequested]
+RequestRecord = LedgerRecord[CallRequested]
 
 
-class Openings(NamedTuple):
+class OpeningRecords(NamedTuple):
     """The ledger records that opened the current calls, and those of the expired calls they replaced. Oldest first."""
 
-    current: list[Request]
-    replaced: list[Request]
+    current: list[RequestRecord]
+    replaced: list[RequestRecord]
 
 
-async def read_openings(
-    calls: CallLog, entries: Iterable[Numbered[ConversationEntry]], agent: str, now_ms: int
-) -> Openings:
+async def read_opening_records(
+    call_log: CallLog, entries: Iterable[LedgerRecord[ConversationEntry]], agent: str, now_ms: int
+) -> OpeningRecords:
     """Split an agent's requests into current and replaced. Only those old enough to have expired are queried."""
-    by_id: dict[str, list[Request]] = {}
-    for numbered in entries:
-        entry = numbered.entry
+    requests_by_id: dict[str, list[RequestRecord]] = {}
+    for record in entries:
+        entry = record.entry
         if isinstance(entry, CallRequested) and entry.agent == agent:
-            by_id.setdefault(entry.call_id, []).append(Numbered(numbered.number, numbered.at_ms, entry))
-    remembered_ms = calls.surely_remembered_ms
-    opened_ms: dict[str, int | None] = {}
+            requests_by_id.setdefault(entry.call_id, []).append(LedgerRecord(record.number, record.at_ms, entry))
+    retention_ms = call_log.guaranteed_retention_ms
+    opened_ms_by_id: dict[str, int | None] = {}
 
-    async def read(call_id: str) -> None:
-        opened_ms[call_id] = await _opened_ms(calls, call_id)
+    async def load_opened_ms(call_id: str) -> None:
+        opened_ms_by_id[call_id] = await _fetch_opened_ms(call_log, call_id)
 
-    await for_each([call_id for call_id, (first, *_) in by_id.items() if now_ms - first.at_ms > remembered_ms], read)
-    openings = Openings([], [])
-    for call_id, requests in by_id.items():
-        current, is_reused = opening_among(requests, opened_ms.get(call_id), remembered_ms)
+    await run_in_batches(
+        [call_id for call_id, (first, *_) in requests_by_id.items() if now_ms - first.at_ms > retention_ms],
+        load_opened_ms,
+    )
+    openings = OpeningRecords([], [])
+    for call_id, requests in requests_by_id.items():
+        current, is_reused = find_opening_record(requests, opened_ms_by_id.get(call_id), retention_ms)
         openings.current.append(current)
         if is_reused:
             openings.replaced.append(requests[0])
@@ -50,7 +53,9 @@ async def read_openings(
     return openings
 
 
-def opening_among(requests: Sequence[Request], opened_ms: int | None, remembered_ms: int) -> tuple[Request, bool]:
+def find_opening_record(
+    requests: Sequence[RequestRecord], opened_ms: int | None, retention_ms: int
+) -> tuple[RequestRecord, bool]:
     """Return (the request that opened the current call, whether the id was reused).
 
     `opened_ms` comes from the sender's clock, so allow half of `retention_ms` for skew. If it is None, the call is
@@ -58,19 +63,19 @@ def opening_among(requests: Sequence[Request], opened_ms: int | None, remembered
     """
     first = requests[0]
     if opened_ms is None:
-        is_reused = requests[-1].at_ms - first.at_ms > remembered_ms
+        is_reused = requests[-1].at_ms - first.at_ms > retention_ms
         return (requests[-1] if is_reused else first), is_reused
-    if opened_ms - first.at_ms <= remembered_ms // 2:
+    if opened_ms - first.at_ms <= retention_ms // 2:
         return first, False
     return min(requests, key=lambda request: abs(request.at_ms - opened_ms)), True
 
 
-async def _opened_ms(calls: CallLog, call_id: str) -> int | None:
-    state = await calls.state(call_id)
+async def _fetch_opened_ms(call_log: CallLog, call_id: str) -> int | None:
+    state = await call_log.fetch_state(call_id)
     if state is None or isinstance(state, Cancelled):
         return None
     try:
-        return (await calls.tool_call(call_id, state.incarnation)).occurred_at_ms
+        return (await call_log.fetch_tool_call(call_id, state.incarnation)).occurred_at_ms
     # Archiving or topic retention has deleted the event.
     except LogError:
         return None

@@ -13,16 +13,16 @@ from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from epochfence.calls.call_log import ROLLBACK, CallLog, Numbered, read
-from epochfence.calls.exclusive_runs import drop_refused_requests, find_new_owner
+from epochfence.calls.call_log import ROLLBACK, CallLog, LedgerRecord, parse_json_object
+from epochfence.calls.exclusive_runs import drop_superseded_requests, find_new_owner
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.fact_loading import PlanLoader
-from epochfence.calls.rollback.plan import Listed, Scope, ScopeKind, replaced_steps
-from epochfence.calls.rollback.reports import Obstacle, TakenBack, UndoResult, WhyNotUndone, report_of
-from epochfence.calls.rollback.reused_ids import read_openings
+from epochfence.calls.rollback.plan import RollbackCandidate, RollbackScope, ScopeKind, build_replaced_steps
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
+from epochfence.calls.rollback.reused_ids import read_opening_records
 from epochfence.calls.tools import PersonNeeded
-from epochfence.calls.turn_order import TurnId, TurnOrder, checked_id, digest_of
+from epochfence.calls.turn_order import TurnId, TurnOrder, hash_turn_id, validate_turn_id
 from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
@@ -47,15 +47,15 @@ from epochfence.protocol.vocabulary import Orphans, Policy
 log = Log()
 
 _ROLLBACK_EPOCH_MS = 3_600_000
-_KEEP_CONVERSATION_EVERY_S = 24 * 3600
-_FORGOTTEN = Obstacle(WhyNotUndone.FORGOTTEN)
-_NAME_A_TURN = (
+_RENEWAL_INTERVAL_S = 24 * 3600
+_EXPIRED = Blocker(NotUndoneReason.EXPIRED)
+_TURN_HINT = (
     "Nothing was undone. Pass an id that was given as `turn`, or name the last call to keep: `after=call_id`, with a "
     "call_id from `fence.calls_of(conversation)`"
 )
-_OLDER_THAN_IDS = (
+_CALLS_PREDATE_TURN_IDS = (
     "after_turn is None, but the conversation has calls from before its turns had ids, which the user may have kept. "
-    f"{_NAME_A_TURN}. To undo every call, leave after_turn out"
+    f"{_TURN_HINT}. To undo every call, leave after_turn out"
 )
 
 
@@ -85,7 +85,7 @@ class RollbackRange:
     @classmethod
     def from_arguments(cls, arguments: bytes | None) -> "RollbackRange":
         """Read the arguments of a rollback's ToolCall."""
-        fields = read(arguments)
+        fields = parse_json_object(arguments)
         return cls(
             fields["conversation"],
             fields["after"],
@@ -97,9 +97,9 @@ class RollbackRange:
         )
 
 
-class Begun(NamedTuple):
+class StoredRollback(NamedTuple):
     call_id: str
-    chosen: RollbackRange
+    selection: RollbackRange
 
 
 class _RollbackResults(NamedTuple):
@@ -109,206 +109,212 @@ class _RollbackResults(NamedTuple):
     lost: list[UndoResult]
 
 
-def first_entries(entries: Iterable[Numbered[ConversationEntry]], agent: str) -> list[Numbered[CallRequested]]:
+def find_first_requests(
+    entries: Iterable[LedgerRecord[ConversationEntry]], agent: str
+) -> list[LedgerRecord[CallRequested]]:
     """Return the first record of each of the agent's calls, skipping repeated requests."""
-    first: dict[str, Numbered[CallRequested]] = {}
-    for numbered in entries:
-        entry = numbered.entry
+    first_by_id: dict[str, LedgerRecord[CallRequested]] = {}
+    for record in entries:
+        entry = record.entry
         if isinstance(entry, CallRequested) and entry.agent == agent:
-            first.setdefault(entry.call_id, Numbered(numbered.number, numbered.at_ms, entry))
-    return list(first.values())
+            first_by_id.setdefault(entry.call_id, LedgerRecord(record.number, record.at_ms, entry))
+    return list(first_by_id.values())
 
 
-def of_conversation(requested: Numbered[CallRequested], conversation: str) -> Listed:
+def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) -> RollbackCandidate:
     label = as_label(conversation)
     entry = requested.entry
 
-    def belongs(call: ToolCall) -> bool:
+    def is_owned(call: ToolCall) -> bool:
         if call.tool != entry.tool:
             return False
         if CONVERSATION in call.labels:
             return call.labels[CONVERSATION] == label
         return call.call_id.startswith("step")  # a call of version 0.2.0 has no labels
 
-    return Listed(entry.call_id, entry.tool, requested.at_ms, belongs, requested.number)
+    return RollbackCandidate(entry.call_id, entry.tool, requested.at_ms, is_owned, requested.number)
 
 
-def _rollbacks_since_a_repetition(entries: Iterable[Numbered[ConversationEntry]]) -> list[str]:
+def _find_rollbacks_with_valid_pointers(entries: Iterable[LedgerRecord[ConversationEntry]]) -> list[str]:
     """Return the ids of the rollbacks after which none of the preceding calls was requested again.
 
     A repeated request may open a new call under an expired call's id. The outcome pointer that the rollback saved for
     that id (see `retention`) would then refer to the wrong call.
     """
     rollbacks: list[str] = []
-    before_a_rollback = set[str]()
-    since_then: list[str] = []
-    for numbered in entries:
-        match numbered.entry:
+    ids_before_rollback = set[str]()
+    ids_since_rollback: list[str] = []
+    for record in entries:
+        match record.entry:
             case RollbackBegun(call_id):
                 rollbacks.append(call_id)
-                before_a_rollback.update(since_then)
-                since_then.clear()
-            case CallRequested(call_id) if call_id in before_a_rollback:
+                ids_before_rollback.update(ids_since_rollback)
+                ids_since_rollback.clear()
+            case CallRequested(call_id) if call_id in ids_before_rollback:
                 rollbacks.clear()
             case CallRequested(call_id):
-                since_then.append(call_id)
+                ids_since_rollback.append(call_id)
     return rollbacks
 
 
 class Rollbacks:
     """Selects, stores and runs rollbacks in one process. `agent` is the prefix of the agent's tool names."""
 
-    def __init__(self, calls: CallLog, agent: str, unfinished: OpenCalls, executor: RollbackExecutor) -> None:
-        self._calls = calls
+    def __init__(self, call_log: CallLog, agent: str, open_calls: OpenCalls, executor: RollbackExecutor) -> None:
+        self._call_log = call_log
         self._agent = agent
-        self._unfinished = unfinished
+        self._open_calls = open_calls
         self._executor = executor
-        self._running: dict[str, asyncio.Task[_RollbackResults]] = {}
+        self._tasks_by_id: dict[str, asyncio.Task[_RollbackResults]] = {}
 
     @property
     def tasks(self) -> list["asyncio.Task[_RollbackResults]"]:
-        return list(self._running.values())
+        return list(self._tasks_by_id.values())
 
     # ---- selecting calls ---------------------------------------------------------------------------------------------
 
-    async def choose(
-        self, conversation: str, after: str | None, after_entry: int = 0, asking: Iterable[str] = ()
+    async def select(
+        self, conversation: str, after: str | None, after_entry: int = 0, requester_ids: Iterable[str] = ()
     ) -> RollbackRange:
         """Select all calls, or those after a given call or entry. Raises UnknownConversationError."""
         must_be(str, conversation=conversation)
-        ledger = self._calls.ledger(ledgers.conversation(conversation))
+        ledger = self._call_log.ledger(ledgers.conversation(conversation))
         head = await ledger.require_head("a rollback")
-        entries = await ledger.entries(head)
-        if not any(self._is_of_a_call(numbered.entry) for numbered in entries):
+        entries = await ledger.read_records(head)
+        if not any(self._is_call_entry(record.entry) for record in entries):
             raise UnknownConversationError(
                 f"the log knows no call of the conversation {conversation!r:.300}: its name is wrong, another agent "
                 "has made its calls, or they are forgotten. Nothing was undone"
             )
         if after is not None:
-            openings = await read_openings(self._calls, entries, self._agent, head.now_ms)
-            numbers = {first.entry.call_id: first.number for first in openings.current}
-            if after not in numbers:
+            openings = await read_opening_records(self._call_log, entries, self._agent, head.now_ms)
+            entry_number_by_id = {opening.entry.call_id: opening.number for opening in openings.current}
+            if after not in entry_number_by_id:
                 raise UsageError(f"{after!r:.300} is no call of the conversation {conversation!r:.300}")
-            after_entry = numbers[after]
-        return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(asking))
+            after_entry = entry_number_by_id[after]
+        return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(requester_ids))
 
-    async def choose_after_turn(
-        self, conversation: str, turn: TurnId | None, asking: Iterable[str]
+    async def select_after_turn(
+        self, conversation: str, turn: TurnId | None, requester_ids: Iterable[str]
     ) -> RollbackRange | None:
         """Select the calls after a chat turn, or those of all turns if `turn` is None. Raises UsageError.
 
         Return None if `turn` is None and the agent has no entries, as when a chat's first message never arrived.
         """
         must_be(str, conversation=conversation)
-        kept = None if turn is None else digest_of(conversation, checked_id("after_turn", turn))
-        ledger = self._calls.ledger(ledgers.conversation(conversation))
+        last_kept_turn = None if turn is None else hash_turn_id(conversation, validate_turn_id("after_turn", turn))
+        ledger = self._call_log.ledger(ledgers.conversation(conversation))
         head = await ledger.require_head("a rollback")
-        entries = await ledger.entries(head)
-        if kept is None and not any(numbered.entry.agent == self._agent for numbered in entries):
+        entries = await ledger.read_records(head)
+        if last_kept_turn is None and not any(record.entry.agent == self._agent for record in entries):
             return None
-        entries = list(drop_refused_requests(entries, self._agent))
+        entries = list(drop_superseded_requests(entries, self._agent))
         order = TurnOrder(entries, self._agent)
-        if kept is None and not order.has_ids_from_start:
-            raise UsageError(_OLDER_THAN_IDS)
-        later = order.requests_after(kept)
-        if later is None:
-            error = UsageError if entries else UnknownConversationError
-            named = "turn" if turn is None else f"turn {turn!r:.100}"
-            raise error(f"the log knows no {named} of the conversation {conversation!r:.300}. {_NAME_A_TURN}")
-        requests = {numbered.number for numbered in entries if isinstance(numbered.entry, CallRequested)}
-        after_entry = max(requests - later, default=0)
-        earlier = tuple(sorted(number for number in later if number < after_entry))
-        return RollbackRange(conversation, None, head.incarnation, after_entry, head.count, tuple(asking), earlier)
+        if last_kept_turn is None and not order.has_ids_from_start:
+            raise UsageError(_CALLS_PREDATE_TURN_IDS)
+        later_numbers = order.find_requests_after(last_kept_turn)
+        if later_numbers is None:
+            error_class = UsageError if entries else UnknownConversationError
+            turn_name = "turn" if turn is None else f"turn {turn!r:.100}"
+            raise error_class(f"the log knows no {turn_name} of the conversation {conversation!r:.300}. {_TURN_HINT}")
+        request_numbers = {record.number for record in entries if isinstance(record.entry, CallRequested)}
+        after_entry = max(request_numbers - later_numbers, default=0)
+        earlier = tuple(sorted(number for number in later_numbers if number < after_entry))
+        return RollbackRange(
+            conversation, None, head.incarnation, after_entry, head.count, tuple(requester_ids), earlier
+        )
 
-    def _is_of_a_call(self, entry: ConversationEntry) -> bool:
+    def _is_call_entry(self, entry: ConversationEntry) -> bool:
         """Whether the entry records a requested or queued call of this agent."""
         return isinstance(entry, CallRequested | CallWaits) and entry.agent == self._agent
 
-    async def scope_of(self, chosen: RollbackRange, call_id: str = "") -> Scope | None:
+    async def load_scope(self, selection: RollbackRange, call_id: str = "") -> RollbackScope | None:
         """Resolve a range to the calls that it covers. Return None if the conversation has expired."""
-        ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
+        ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         head = await ledger.require_head("a rollback")
-        if head.incarnation != chosen.incarnation:
+        if head.incarnation != selection.incarnation:
             return None
-        entries = await ledger.entries(head)
-        taken_back = {numbered.entry.call_id for numbered in entries if isinstance(numbered.entry, CallTakenBack)}
-        spared = {chosen.after} - {None}
+        entries = await ledger.read_records(head)
+        rolled_back_ids = {record.entry.call_id for record in entries if isinstance(record.entry, CallTakenBack)}
+        kept_ids = {selection.after} - {None}
         listed = []
-        up_to_the_end = [numbered for numbered in entries if numbered.number <= chosen.until_entry]
-        openings = await read_openings(self._calls, up_to_the_end, self._agent, head.now_ms)
-        for first in openings.current:
-            requested = first.entry
-            if requested.outer in spared or requested.first_run in spared:
-                spared.add(requested.call_id)
-            elif chosen.covers(first.number) and requested.call_id not in chosen.asking:
-                call = of_conversation(first, chosen.conversation)
-                listed.append(call._replace(may_have_an_undo=call.call_id in taken_back))
-        earlier = [rollback for rollback in _rollbacks_since_a_repetition(entries) if rollback != call_id]
+        entries_before_rollback = [record for record in entries if record.number <= selection.until_entry]
+        openings = await read_opening_records(self._call_log, entries_before_rollback, self._agent, head.now_ms)
+        for opening in openings.current:
+            requested = opening.entry
+            if requested.outer in kept_ids or requested.first_run in kept_ids:
+                kept_ids.add(requested.call_id)
+            elif selection.covers(opening.number) and requested.call_id not in selection.asking:
+                call = to_listed_call(opening, selection.conversation)
+                listed.append(call._replace(may_have_undo_call=call.call_id in rolled_back_ids))
+        earlier = [rollback for rollback in _find_rollbacks_with_valid_pointers(entries) if rollback != call_id]
         replaced = [
-            of_conversation(first, chosen.conversation)
-            for first in openings.replaced
-            if chosen.covers(first.number) and first.entry.call_id not in spared
+            to_listed_call(opening, selection.conversation)
+            for opening in openings.replaced
+            if selection.covers(opening.number) and opening.entry.call_id not in kept_ids
         ]
-        return Scope(ScopeKind.ROLLBACK, call_id, listed, chosen.asking, earlier, replaced)
+        return RollbackScope(ScopeKind.ROLLBACK, call_id, listed, selection.asking, earlier, replaced)
 
-    async def complete_since(self, chosen: RollbackRange) -> datetime | None:
+    async def complete_since(self, selection: RollbackRange) -> datetime | None:
         """Return the time of the first known entry if earlier ones in the range may have expired, otherwise None.
 
         An expired ledger leaves no trace, so expiry can be ruled out only if the log was younger than `retention_ms` at
         that time.
         """
-        ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
+        ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         head = await ledger.require_head("a rollback")
-        entries = await self._calls.entries(head, chosen.after_entry)
-        begun_ms = min((entry.at_ms for entry in entries), default=head.now_ms)
+        entries = await self._call_log.read_records(head, selection.after_entry)
+        first_entry_ms = min((entry.at_ms for entry in entries), default=head.now_ms)
         # The missing entries have been archived.
-        if len(entries) < head.count - chosen.after_entry:
-            return datetime.fromtimestamp(begun_ms / 1000, UTC)
-        if chosen.after_entry:
+        if len(entries) < head.count - selection.after_entry:
+            return datetime.fromtimestamp(first_entry_ms / 1000, UTC)
+        if selection.after_entry:
             return None
         with suppress(LogError):  # the beginning of the log is archived
-            oldest = await self._calls.connection.decision(head.partition, 1)
-            if begun_ms - oldest.decision.input.timestamp_ms < (self._calls.retention_ms or 0):
+            oldest = await self._call_log.connection.decision(head.partition, 1)
+            if first_entry_ms - oldest.decision.input.timestamp_ms < (self._call_log.retention_ms or 0):
                 return None
-        return datetime.fromtimestamp(begun_ms / 1000, UTC)
+        return datetime.fromtimestamp(first_entry_ms / 1000, UTC)
 
     # ---- storing the request -----------------------------------------------------------------------------------------
 
-    async def open_one_like(self, chosen: RollbackRange, *, supersedes: bool = False) -> Begun | None:
+    async def find_matching_rollback(
+        self, selection: RollbackRange, *, supersedes: bool = False
+    ) -> StoredRollback | None:
         """Find an open rollback of the same calls, so that a retry after a crash does not duplicate its work."""
-        ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
-        async for numbered in ledger.newest_first(await ledger.head()):
-            entry = numbered.entry
-            if self._is_of_a_call(entry):
+        ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
+        async for record in ledger.iter_newest_first(await ledger.fetch_head()):
+            entry = record.entry
+            if self._is_call_entry(entry):
                 return None
             if not isinstance(entry, RollbackBegun) or entry.agent != self._agent:
                 if supersedes and find_new_owner(entry, self._agent):
                     # An exclusive run has started since, and only a new rollback entry can supersede it.
                     return None
                 continue
-            state = await self._calls.state(entry.call_id)
+            state = await self._call_log.fetch_state(entry.call_id)
             if not isinstance(state, Compensating) or (supersedes and not entry.supersedes):
                 return None
-            call = await self._calls.tool_call(entry.call_id, state.incarnation)
-            its_range = RollbackRange.from_arguments(call.arguments)
-            if its_range == replace(chosen, until_entry=numbered.number):
-                return Begun(entry.call_id, its_range)
+            call = await self._call_log.fetch_tool_call(entry.call_id, state.incarnation)
+            existing_range = RollbackRange.from_arguments(call.arguments)
+            if existing_range == replace(selection, until_entry=record.number):
+                return StoredRollback(entry.call_id, existing_range)
             return None
         return None
 
-    async def open(self, chosen: RollbackRange, call_id: str, *, supersedes: bool = False) -> Begun:
+    async def open(self, selection: RollbackRange, call_id: str, *, supersedes: bool = False) -> StoredRollback:
         """Store a rollback in the log and trigger its compensation."""
         # This entry is the cutoff: earlier calls are rolled back, and queued calls see it and do not start.
-        ledger = self._calls.ledger(ledgers.conversation(chosen.conversation))
-        keep_ms = KEEP_WHILE_UNDONE_MS if self._calls.forgets_by_time else 0
-        mark = await ledger.append(RollbackBegun(call_id, self._agent, supersedes), keep_ms=keep_ms)
-        if mark is not None:
-            chosen = replace(chosen, until_entry=mark.count)
+        ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
+        keep_ms = KEEP_WHILE_UNDONE_MS if self._call_log.expires_by_time else 0
+        head = await ledger.append(RollbackBegun(call_id, self._agent, supersedes), keep_ms=keep_ms)
+        if head is not None:
+            selection = replace(selection, until_entry=head.count)
         call = ToolCall(
             event_id="",
             call_id=call_id,
             tool=self._agent + ROLLBACK,
-            arguments=json.dumps(asdict(chosen)).encode(),
+            arguments=json.dumps(asdict(selection)).encode(),
             idempotency_key="",
             timeout_ms=_ROLLBACK_EPOCH_MS,
             policy=Policy.COMPENSATE,
@@ -317,91 +323,96 @@ class Rollbacks:
             runner="",
             source="",
             occurred_at_ms=0,
-            labels={CONVERSATION: as_label(chosen.conversation)},
+            labels={CONVERSATION: as_label(selection.conversation)},
         )
-        with CallHistory(self._calls.connection, call_id) as history:
-            await self._executor.cancel(await self._executor.open_for_nobody(call, history), history)
-        return Begun(call_id, chosen)
+        with CallHistory(self._call_log.connection, call_id) as history:
+            await self._executor.cancel(await self._executor.open_without_runner(call, history), history)
+        return StoredRollback(call_id, selection)
 
     # ---- execution ---------------------------------------------------------------------------------------------------
 
-    async def run_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> TakenBack:
+    async def run_after_turn(self, conversation: str, turn: TurnId | None, requester_ids: Iterable[str]) -> TakenBack:
         """Supersede the conversation's exclusive run, and roll back the calls after a chat turn."""
-        chosen = await self.choose_after_turn(conversation, turn, asking)
-        if chosen is not None:
-            return await self.run(chosen, supersedes=True)
+        selection = await self.select_after_turn(conversation, turn, requester_ids)
+        if selection is not None:
+            return await self.run(selection, supersedes=True)
         log.warning(
             "a rollback has undone nothing, because the log knows no turn of its conversation",
             what_to_do="nothing, if its first message never arrived. Otherwise check the conversation's id",
         )
-        nothing = RollbackRange(conversation, after=None, incarnation=None, after_entry=0, until_entry=0)
-        return TakenBack(complete_since=await self.complete_since(nothing))
+        empty_range = RollbackRange(conversation, after=None, incarnation=None, after_entry=0, until_entry=0)
+        return TakenBack(complete_since=await self.complete_since(empty_range))
 
-    async def run(self, chosen: RollbackRange, *, supersedes: bool = False) -> TakenBack:
+    async def run(self, selection: RollbackRange, *, supersedes: bool = False) -> TakenBack:
         """Roll back the selected calls. Cancelling this coroutine does not stop the rollback."""
-        same = await self.open_one_like(chosen, supersedes=supersedes)
-        call_id = rollback_id() if same is None else same.call_id
-        self._unfinished.follow(call_id)
+        existing = await self.find_matching_rollback(selection, supersedes=supersedes)
+        call_id = new_rollback_id() if existing is None else existing.call_id
+        self._open_calls.follow(call_id)
         try:
-            begun = same or await self.open(chosen, call_id, supersedes=supersedes)
-            has_older_plan = same is not None and call_id in self._running
-            report = report_of((await self._ended(begun)).results)
+            rollback = existing or await self.open(selection, call_id, supersedes=supersedes)
+            has_older_plan = existing is not None and call_id in self._tasks_by_id
+            report = build_report((await self._execute_or_join(rollback)).results)
             # The joined plan predates this request, so its blockers may be outdated. Plan again before reporting them.
             if has_older_plan and report.not_undone:
-                report = report_of((await self._ended(begun)).results)
-            report.complete_since = await retry(lambda: self.complete_since(chosen))
+                report = build_report((await self._execute_or_join(rollback)).results)
+            report.complete_since = await retry(lambda: self.complete_since(selection))
             return report
         finally:
-            self._unfinished.leave(call_id)
+            self._open_calls.unfollow(call_id)
 
     async def compensate(self, call_id: str, arguments: bytes | None) -> None:
         """Execute a rollback as its call's compensation. Raises PersonNeeded if calls expired after it started."""
-        lost = (await self._ended(Begun(call_id, RollbackRange.from_arguments(arguments)))).lost
+        lost = (await self._execute_or_join(StoredRollback(call_id, RollbackRange.from_arguments(arguments)))).lost
         if lost:
-            more = f", and {len(lost) - 1} more" if lost[1:] else ""
-            raise PersonNeeded(f"{lost[0].in_words()}{more}")
+            suffix = f", and {len(lost) - 1} more" if lost[1:] else ""
+            raise PersonNeeded(f"{lost[0].to_report_entry()}{suffix}")
 
-    async def _ended(self, begun: Begun) -> _RollbackResults:
+    async def _execute_or_join(self, rollback: StoredRollback) -> _RollbackResults:
         """Execute a rollback in a single task that its requester and its compensation share."""
-        if begun.call_id not in self._running:
-            task = self._running[begun.call_id] = asyncio.create_task(self._carry_out(begun))
-            task.add_done_callback(lambda _: self._running.pop(begun.call_id))
-        return await asyncio.shield(self._running[begun.call_id])
+        if rollback.call_id not in self._tasks_by_id:
+            task = self._tasks_by_id[rollback.call_id] = asyncio.create_task(self._execute(rollback))
+            task.add_done_callback(lambda _: self._tasks_by_id.pop(rollback.call_id))
+        return await asyncio.shield(self._tasks_by_id[rollback.call_id])
 
-    async def _carry_out(self, begun: Begun) -> _RollbackResults:
-        scope = await retry(lambda: self.scope_of(begun.chosen, begun.call_id))
+    async def _execute(self, rollback: StoredRollback) -> _RollbackResults:
+        scope = await retry(lambda: self.load_scope(rollback.selection, rollback.call_id))
         if scope is None:
-            everything = [UndoResult(f"conversation {begun.chosen.conversation}", "", _FORGOTTEN)]
-            return _RollbackResults(everything, everything)
-        keeping = asyncio.create_task(self._keep_conversation(begun.chosen.conversation))
+            all_expired = [UndoResult(f"conversation {rollback.selection.conversation}", "", _EXPIRED)]
+            return _RollbackResults(all_expired, all_expired)
+        renewal_task = asyncio.create_task(self._retain_conversation(rollback.selection.conversation))
         try:
-            ends = await self._executor.carry_out(PlanLoader(self._calls, scope, is_preview=False))
+            step_results = await self._executor.execute_plan(PlanLoader(self._call_log, scope, is_preview=False))
         finally:
-            await end_tasks([keeping])
-        forgotten = [(step, result) for step, result in ends if result.obstacle == _FORGOTTEN]
+            await end_tasks([renewal_task])
+        expired = [(step, result) for step, result in step_results if result.blocker == _EXPIRED]
         lost = []
-        if forgotten:
-            since_ms = await retry(lambda: self._begin_ms(begun)) - self._calls.surely_remembered_ms
-            lost = [result for step, result in forgotten if (step.listed.at_ms or 0) > since_ms]
-        for step in replaced_steps(scope, [step for step, _ in ends]):
-            ends.append((step, UndoResult(step.listed.call_id, step.listed.tool, step.obstacle)))
-        for left in report_of(result for _, result in ends).not_undone:
-            log.warning("a rollback has left an effect", rollback=begun.call_id, call_id=left.call_id, why=left.reason)
-        return _RollbackResults([result for _, result in ends], lost)
+        if expired:
+            since_ms = await retry(lambda: self._fetch_started_ms(rollback)) - self._call_log.guaranteed_retention_ms
+            lost = [result for step, result in expired if (step.listed.at_ms or 0) > since_ms]
+        for step in build_replaced_steps(scope, [step for step, _ in step_results]):
+            step_results.append((step, UndoResult(step.listed.call_id, step.listed.tool, step.blocker)))
+        for remaining in build_report(result for _, result in step_results).not_undone:
+            log.warning(
+                "a rollback has left an effect",
+                rollback=rollback.call_id,
+                call_id=remaining.call_id,
+                why=remaining.reason,
+            )
+        return _RollbackResults([result for _, result in step_results], lost)
 
-    async def _keep_conversation(self, conversation: str) -> None:
+    async def _retain_conversation(self, conversation: str) -> None:
         """Extend the lifetime of the conversation's ledger once a day until cancelled."""
-        ledger = self._calls.ledger(ledgers.conversation(conversation))
-        while self._calls.forgets_by_time:
-            await asyncio.sleep(_KEEP_CONVERSATION_EVERY_S)
-            await retry(lambda: ledger.head(keep_ms=KEEP_WHILE_UNDONE_MS))
+        ledger = self._call_log.ledger(ledgers.conversation(conversation))
+        while self._call_log.expires_by_time:
+            await asyncio.sleep(_RENEWAL_INTERVAL_S)
+            await retry(lambda: ledger.fetch_head(keep_ms=KEEP_WHILE_UNDONE_MS))
 
-    async def _begin_ms(self, begun: Begun) -> int:
+    async def _fetch_started_ms(self, rollback: StoredRollback) -> int:
         """Fetch the timestamp of the rollback's entry in the conversation's ledger."""
-        ledger = self._calls.ledger(ledgers.conversation(begun.chosen.conversation))
-        entries = await ledger.entries(await ledger.head(), begun.chosen.until_entry - 1)
+        ledger = self._call_log.ledger(ledgers.conversation(rollback.selection.conversation))
+        entries = await ledger.read_records(await ledger.fetch_head(), rollback.selection.until_entry - 1)
         return entries[0].at_ms if entries else 0
 
 
-def rollback_id() -> str:
+def new_rollback_id() -> str:
     return f"{ROLLBACK}/{call_ids.mint()}"

@@ -15,7 +15,7 @@ steps, because nothing waits for it to free a resource.
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from epochfence.calls.rollback.plan import KnownCall, UndoStep
+from epochfence.calls.rollback.plan import LoadedCall, UndoStep
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
 from epochfence.protocol.conventions.relations import CLAIMS, LINEAGE
 
@@ -23,7 +23,7 @@ WAIT_FOR_OLDER_S = 5.0
 """Long enough for a healthy undo, so that undos normally stay in order even across different resources."""
 
 
-class OuterCall(NamedTuple):
+class RollbackParent(NamedTuple):
     """The call whose nested calls are being rolled back.
 
     `lineage` is the id of its nested-call ledger. `is_resumed` means that it inherited that ledger from a run that
@@ -32,61 +32,61 @@ class OuterCall(NamedTuple):
 
     ref: CallRef
     lineage: str
-    is_continued: bool
+    is_resumed: bool
 
 
-def possibly_older(outer: OuterCall, steps: Sequence[UndoStep]) -> list[KnownCall]:
+def find_possibly_older_calls(parent: RollbackParent, steps: Sequence[UndoStep]) -> list[LoadedCall]:
     """Return the calls that `parent` did not open, plus those with resources that may predate a resumed run."""
-    by_lineage = _by_lineage(steps)
+    by_lineage = _index_by_lineage(steps)
     older = []
     for step in steps:
-        if step.found is None or step.obstacle is not None:
+        if step.loaded is None or step.blocker is not None:
             continue
-        path = _path_outwards(step, by_lineage)
-        is_inside = path[-1].within == outer.lineage
-        follows_question = outer.is_continued or any(map(_is_continued, path[1:]))
-        if not is_inside or (follows_question and CLAIMS in step.found.call.labels):
-            older.append(step.found)
+        path = _path_to_root(step, by_lineage)
+        is_descendant = path[-1].parent_lineage == parent.lineage
+        has_resumed_ancestor = parent.is_resumed or any(map(_is_resumed, path[1:]))
+        if not is_descendant or (has_resumed_ancestor and CLAIMS in step.loaded.call.labels):
+            older.append(step.loaded)
     return older
 
 
-def wait_limits_s(
-    outer: OuterCall,
+def compute_wait_limits_s(
+    parent: RollbackParent,
     steps: Sequence[UndoStep],
-    held: Collection[str],
-    older: Mapping[str, Mapping[str, ClaimPosition]],
+    held_resources: Collection[str],
+    claims_by_call_id: Mapping[str, Mapping[str, ClaimPosition]],
 ) -> dict[str, float]:
     """Return the wait timeouts by call_id. Steps without one are awaited indefinitely.
 
     `held_resources` belong to `parent` and its ancestors. `claims_by_call_id` covers the possibly older calls.
     """
-    by_lineage = _by_lineage(steps)
+    by_lineage = _index_by_lineage(steps)
     limits_s: dict[str, float] = {}
     for step in steps:
-        claims = older.get(step.listed.call_id)
+        claims = claims_by_call_id.get(step.listed.call_id)
         # A call that claimed a resource underneath the parent's own claim is younger after all.
-        if claims is None or any(outer.ref in position.under for position in claims.values()):
+        if claims is None or any(parent.ref in position.under for position in claims.values()):
             continue
-        is_blocked = any(name in held for name in claims)
+        is_blocked = any(name in held_resources for name in claims)
         limit_s = 0 if is_blocked else WAIT_FOR_OLDER_S
-        for waiting in _path_outwards(step, by_lineage):
-            call_id = waiting.listed.call_id
+        for path_step in _path_to_root(step, by_lineage):
+            call_id = path_step.listed.call_id
             limits_s[call_id] = min(limit_s, limits_s.get(call_id, limit_s))
     return limits_s
 
 
-def _by_lineage(steps: Sequence[UndoStep]) -> dict[str | None, UndoStep]:
-    return {step.found.lineage: step for step in steps if step.found is not None}
+def _index_by_lineage(steps: Sequence[UndoStep]) -> dict[str | None, UndoStep]:
+    return {step.loaded.lineage: step for step in steps if step.loaded is not None}
 
 
-def _is_continued(step: UndoStep) -> bool:
-    return step.found is not None and LINEAGE in step.found.call.labels
+def _is_resumed(step: UndoStep) -> bool:
+    return step.loaded is not None and LINEAGE in step.loaded.call.labels
 
 
-def _path_outwards(step: UndoStep, by_lineage: Mapping[str | None, UndoStep]) -> list[UndoStep]:
+def _path_to_root(step: UndoStep, by_lineage: Mapping[str | None, UndoStep]) -> list[UndoStep]:
     """Return the step followed by the steps of its ancestors, whose undos wait for it."""
     path = [step]
     # Parent labels can form a cycle.
-    while (outer := by_lineage.get(path[-1].within)) is not None and outer not in path:
-        path.append(outer)
+    while (parent := by_lineage.get(path[-1].parent_lineage)) is not None and parent not in path:
+        path.append(parent)
     return path

@@ -22,23 +22,23 @@ from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS
 from epochfence.system.backoff import backoff
 
-_WORTH_A_STAGE_MS = 5_000
-_RETRY_FIRST_MS = 500
+_MIN_STAGE_GAP_MS = 5_000
+_RETRY_INITIAL_MS = 500
 _RETRY_MAX_MS = 300_000
-_REPORT_WITHIN_MS = 10_000
+_FAILURE_REPORT_TIMEOUT_MS = 10_000
 """How long a process has to report a failed undo before it is presumed dead and another one retries."""
 
 
-class Stage(IntEnum):
+class UndoStage(IntEnum):
     """The values are stored in the `undos` ledger."""
 
-    AT_ONCE = 1
-    BETWEEN = 2
-    LAST = 3
+    IMMEDIATE = 1
+    INTERMEDIATE = 2
+    FINAL = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Removal:
+class UndoInputs:
     """What a process knows about the effect that it must undo. Timestamps use the log's clock."""
 
     now_ms: int
@@ -49,18 +49,18 @@ class Removal:
     """The tool may have sent a request until this time."""
     linger_until_ms: int = 0
     """If the tool is still running, the first undo is delayed until this time."""
-    ended_ms: int | None = None
+    tool_ended_ms: int | None = None
     """When the tool returned or raised."""
-    other_tries_land_ms: int = 0
+    other_attempts_land_ms: int = 0
     """Requests from the call's other attempts may land until this time."""
-    has_answer: bool = False
-    settles_after_answer: bool = False
+    has_result: bool = False
+    settles_after_result: bool = False
     had_no_effect: bool = False
-    is_found: bool = False
+    is_effect_found: bool = False
     """Whether `lookup` has found the effect since the first undo."""
-    look_at_ms: int | None = None
+    next_lookup_ms: int | None = None
     """None if another lookup between the stages cannot help."""
-    done: int = 0
+    completed_stage: int = 0
     """The latest completed `UndoStage`, or 0."""
     head_start_ms: int = 0
     """Extra delay that lets the process that made the call run each stage first."""
@@ -68,66 +68,68 @@ class Removal:
 
 class UndoAction(Enum):
     DONE = auto()
-    ASK_A_PERSON = auto()
+    ESCALATE = auto()
     RUN = auto()
-    LOOK = auto()
+    LOOKUP = auto()
     WAIT = auto()
 
 
-class RemovalStep(NamedTuple):
+class NextUndoStep(NamedTuple):
     """`stage` applies to RUN. `until_ms` and `final_stage_ms` apply to WAIT."""
 
     action: UndoAction
-    stage: Stage = Stage.LAST
+    stage: UndoStage = UndoStage.FINAL
     until_ms: int = 0
-    last_ms: int = 0
+    final_stage_ms: int = 0
 
 
-def next_step(removal: Removal) -> RemovalStep:
-    if (removal.had_no_effect and not removal.has_answer) or removal.done == Stage.LAST:
-        return RemovalStep(UndoAction.DONE)
-    if not removal.has_undo and (not removal.has_lookup or removal.has_answer or removal.is_found):
-        return RemovalStep(UndoAction.ASK_A_PERSON)
-    times = due_times(removal)
-    due = max((stage for stage, at_ms in times.items() if at_ms <= removal.now_ms), default=None)
-    if due is not None and due > removal.done:
-        return RemovalStep(UndoAction.RUN, due)
-    until_ms = min(at_ms for at_ms in times.values() if at_ms > removal.now_ms)
-    if removal.look_at_ms is not None and _is_worth_a_look(removal):
-        if removal.look_at_ms <= removal.now_ms:
-            return RemovalStep(UndoAction.LOOK)
-        until_ms = min(until_ms, removal.look_at_ms)
-    return RemovalStep(UndoAction.WAIT, until_ms=until_ms, last_ms=times[Stage.LAST])
+def next_step(inputs: UndoInputs) -> NextUndoStep:
+    if (inputs.had_no_effect and not inputs.has_result) or inputs.completed_stage == UndoStage.FINAL:
+        return NextUndoStep(UndoAction.DONE)
+    if not inputs.has_undo and (not inputs.has_lookup or inputs.has_result or inputs.is_effect_found):
+        return NextUndoStep(UndoAction.ESCALATE)
+    schedule = schedule_stages(inputs)
+    due_stage = max((stage for stage, at_ms in schedule.items() if at_ms <= inputs.now_ms), default=None)
+    if due_stage is not None and due_stage > inputs.completed_stage:
+        return NextUndoStep(UndoAction.RUN, due_stage)
+    until_ms = min(at_ms for at_ms in schedule.values() if at_ms > inputs.now_ms)
+    if inputs.next_lookup_ms is not None and _should_poll_lookup(inputs):
+        if inputs.next_lookup_ms <= inputs.now_ms:
+            return NextUndoStep(UndoAction.LOOKUP)
+        until_ms = min(until_ms, inputs.next_lookup_ms)
+    return NextUndoStep(UndoAction.WAIT, until_ms=until_ms, final_stage_ms=schedule[UndoStage.FINAL])
 
 
-def _is_worth_a_look(removal: Removal) -> bool:
+def _should_poll_lookup(inputs: UndoInputs) -> bool:
     """Whether the result is missing, and finding it during the wait would change the next step."""
-    if not removal.has_lookup or removal.has_answer:
+    if not inputs.has_lookup or inputs.has_result:
         return False
-    return removal.done == Stage.AT_ONCE or not removal.has_undo
+    return inputs.completed_stage == UndoStage.IMMEDIATE or not inputs.has_undo
 
 
-def due_times(removal: Removal) -> dict[Stage, int]:
+def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
     """Return the due time of each stage. 0 means immediately, with no head start for any process."""
-    times = {}
-    quiet_ms = max(removal.deadline_ms, removal.ended_ms or 0) + removal.settle_ms
-    if removal.has_answer:
-        times[Stage.AT_ONCE] = 0
-        times[Stage.LAST] = max(removal.other_tries_land_ms, quiet_ms if removal.settles_after_answer else 0)
+    schedule = {}
+    lands_until_ms = max(inputs.deadline_ms, inputs.tool_ended_ms or 0) + inputs.settle_ms
+    if inputs.has_result:
+        schedule[UndoStage.IMMEDIATE] = 0
+        schedule[UndoStage.FINAL] = max(
+            inputs.other_attempts_land_ms, lands_until_ms if inputs.settles_after_result else 0
+        )
     else:
-        first_ms = 0
-        if removal.ended_ms is None:
-            first_ms = removal.linger_until_ms
-        times[Stage.LAST] = max(quiet_ms, removal.other_tries_land_ms, first_ms)
-        if removal.has_undo:
-            times[Stage.AT_ONCE] = first_ms
-        if removal.has_undo and removal.is_found:
-            times[Stage.BETWEEN] = 0
-        elif removal.has_undo and removal.ended_ms is not None:
-            settled_ms = removal.ended_ms + removal.settle_ms
-            if settled_ms + _WORTH_A_STAGE_MS < times[Stage.LAST]:
-                times[Stage.BETWEEN] = settled_ms
-    return {stage: at_ms and at_ms + removal.head_start_ms for stage, at_ms in times.items()}
+        first_undo_ms = 0
+        if inputs.tool_ended_ms is None:
+            first_undo_ms = inputs.linger_until_ms
+        schedule[UndoStage.FINAL] = max(lands_until_ms, inputs.other_attempts_land_ms, first_undo_ms)
+        if inputs.has_undo:
+            schedule[UndoStage.IMMEDIATE] = first_undo_ms
+        if inputs.has_undo and inputs.is_effect_found:
+            schedule[UndoStage.INTERMEDIATE] = 0
+        elif inputs.has_undo and inputs.tool_ended_ms is not None:
+            settled_ms = inputs.tool_ended_ms + inputs.settle_ms
+            if settled_ms + _MIN_STAGE_GAP_MS < schedule[UndoStage.FINAL]:
+                schedule[UndoStage.INTERMEDIATE] = settled_ms
+    return {stage: at_ms and at_ms + inputs.head_start_ms for stage, at_ms in schedule.items()}
 
 
 class LeaseState(Enum):
@@ -139,26 +141,28 @@ class LeaseState(Enum):
     FREE = auto()
 
 
-def lease_state(newest: UndoLeaseEntry, key: str, stage: Stage, now_ms: int) -> tuple[LeaseState, UndoLeaseEntry]:
+def evaluate_lease(
+    newest: UndoLeaseEntry, key: str, stage: UndoStage, now_ms: int
+) -> tuple[LeaseState, UndoLeaseEntry]:
     """Return the stage's state according to the newest lease entry, and a template for the next entry.
 
     A late result gives the compensation a new idempotency `key`, which restarts its stages.
     """
-    done = newest.done if newest.key == key else 0
-    entry = UndoLeaseEntry(key, done, newest.doubt_until_ms)
-    if done >= stage:
+    completed_stage = newest.done if newest.key == key else 0
+    entry = UndoLeaseEntry(key, completed_stage, newest.doubt_until_ms)
+    if completed_stage >= stage:
         return LeaseState.DONE, entry
     # Ignore the never-expiring lease that exists only to block 0.3.0 replicas.
     is_leased = now_ms < newest.runs_until_ms < BARS_OLDER_REPLICAS.runs_until_ms
     return (LeaseState.TAKEN if is_leased else LeaseState.FREE), entry
 
 
-def awaits_report(newest: UndoLeaseEntry, try_seq: int, now_ms: int) -> bool:
+def is_failure_report_pending(newest: UndoLeaseEntry, attempt_seq: int, now_ms: int) -> bool:
     """Whether this undo attempt already failed in another process, whose report will start the backoff.
 
     Without this check every replica would repeat each attempt, and every repeat would double the backoff.
     """
-    return try_seq <= newest.failed_try and now_ms < newest.failed_ms + _REPORT_WITHIN_MS
+    return attempt_seq <= newest.failed_try and now_ms < newest.failed_ms + _FAILURE_REPORT_TIMEOUT_MS
 
 
 def retry_delay_ms(call: CallProgress, timeout_ms: int) -> int:
@@ -171,4 +175,4 @@ def retry_delay_ms(call: CallProgress, timeout_ms: int) -> int:
         return 0
     cap_ms = _RETRY_MAX_MS if call.is_escalated else min(timeout_ms, _RETRY_MAX_MS)
     failing_ms = max(call.failed_ms - call.first_failed_ms, 0)
-    return backoff(call.failures - 1, _RETRY_FIRST_MS, min(cap_ms, failing_ms + _RETRY_FIRST_MS))
+    return backoff(call.failures - 1, _RETRY_INITIAL_MS, min(cap_ms, failing_ms + _RETRY_INITIAL_MS))

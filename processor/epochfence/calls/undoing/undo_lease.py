@@ -21,7 +21,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
-from epochfence.calls.undoing.rules import LeaseState, Stage, awaits_report, lease_state
+from epochfence.calls.undoing.rules import LeaseState, UndoStage, evaluate_lease, is_failure_report_pending
 from epochfence.clients.cluster_retries import pauses_s, retry
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.clients.undo_slots import UndoSlots
@@ -34,16 +34,16 @@ from epochfence.system.asyncio_compat import timeout
 
 log = Log()
 
-Work = Callable[[], Awaitable[None]]
-StageFunction = Callable[[Work], Awaitable[None]]
+AsyncCallback = Callable[[], Awaitable[None]]
+StageFunction = Callable[[AsyncCallback], Awaitable[None]]
 """Runs one stage. It must await its argument, the final check, immediately before calling the tool's undo."""
 
-_SHORTEST_TRY_MS = 120_000
+_MIN_UNDO_TIMEOUT_MS = 120_000
 _RENEW_AFTER_S = 0.25
 """The final check renews a lease that is older than this, so that the undo gets the full duration."""
 
 
-class _UnconfirmedError(NoAnswer):
+class _LeaseUnconfirmedError(NoAnswer):
     """The lease is lost, or the log could not be read. The undo has not started."""
 
 
@@ -55,103 +55,103 @@ class UndoLease:
 
     def __init__(
         self,
-        calls: CallLog,
+        call_log: CallLog,
         recovery: CallRecovery,
         slots: UndoSlots,
         run: CompensationRun,
         tool: Tool,
-        claim_resources: Work | None,
+        claim_resources: AsyncCallback | None,
     ) -> None:
-        self._calls = calls
+        self._call_log = call_log
         self._recovery = recovery
         self._slots = slots
         self._run = run
         self._tool = tool
         self._claim_resources = claim_resources
-        self._ledger = calls.ledger(ledgers.undos(CallRef(run.call_id, run.token.incarnation)))
+        self._ledger = call_log.ledger(ledgers.undos(CallRef(run.call_id, run.token.incarnation)))
         self._lease_ms = tool.timeout_ms + tool.settle_ms
         # Most undos have one stage. So the first attempt expects an empty ledger, and does not read it.
-        self._expects_no_entry = run.attempt == 1 and claim_resources is None
-        self._entries = 0
+        self._assume_empty_ledger = run.attempt == 1 and claim_resources is None
+        self._entry_count = 0
         """The ledger's length as last seen by this process."""
-        self._leased_s = 0.0
-        self._ending_last: asyncio.Task[None] | None = None
-        self.has_run_last = False
+        self._acquired_at_s = 0.0
+        self._final_release_task: asyncio.Task[None] | None = None
+        self.ran_final_stage = False
         """The process that ran the final stage sends the compensation's OK."""
-        self.doubt_until_ms = 0
+        self.in_doubt_until_ms = 0
         """A request from a failed undo attempt may take effect until this time."""
 
-    async def do_stage(self, stage: Stage, undo: StageFunction | None) -> None:
+    async def complete_stage(self, stage: UndoStage, undo: StageFunction | None) -> None:
         """Run `undo` unless some process has already completed this stage. If `undo` is None, just mark it complete.
 
         Raises UndoFailedError, PersonNeeded or NoAnswer.
         """
-        pauses = pauses_s()
-        while not self.has_run_last:
-            if undo is not None and not self._expects_no_entry:
-                await self._recovery.until_current()  # a lagging replica must not take a claim or the lease
+        delays_s = pauses_s()
+        while not self.ran_final_stage:
+            if undo is not None and not self._assume_empty_ledger:
+                await self._recovery.wait_until_current()  # a lagging replica must not take a claim or the lease
             newest = await self._load_newest(self._recovery.require_due(self._run))
             call = self._recovery.require_due(self._run)
-            self.doubt_until_ms = newest.doubt_until_ms
-            state, entry = lease_state(newest, self._run.idempotency_key, stage, self._calls.now_ms())
+            self.in_doubt_until_ms = newest.doubt_until_ms
+            state, entry = evaluate_lease(newest, self._run.idempotency_key, stage, self._call_log.now_ms())
             if state is LeaseState.DONE:
                 return
-            if state is LeaseState.TAKEN or awaits_report(newest, call.try_seq, self._calls.now_ms()):
-                look_again_ms = self._calls.now_ms() + next(pauses) * 1000
-                await self._recovery.pause(self._run, look_again_ms, newest.runs_until_ms)
+            if state is LeaseState.TAKEN or is_failure_report_pending(newest, call.try_seq, self._call_log.now_ms()):
+                next_poll_ms = self._call_log.now_ms() + next(delays_s) * 1000
+                await self._recovery.wait_for_change(self._run, next_poll_ms, newest.runs_until_ms)
             elif await self._run_stage(call, entry, stage, undo):
-                self.has_run_last = stage is Stage.LAST
+                self.ran_final_stage = stage is UndoStage.FINAL
                 return
 
-    async def until_written(self) -> None:
+    async def wait_for_release(self) -> None:
         """Wait until the final release is in the log. A call without resources can send its OK before that."""
-        if self._ending_last is not None:
-            await asyncio.shield(self._ending_last)
+        if self._final_release_task is not None:
+            await asyncio.shield(self._final_release_task)
 
     async def _load_newest(self, call: UnfinishedCall) -> UndoLeaseEntry:
         """Read the newest entry, and save the ledger's length for the next compare-and-append."""
         head = None
-        if not self._expects_no_entry:
-            head = await self._ledger.head()
-        self._expects_no_entry = False
-        self._entries = 0 if head is None else head.count
-        newest = await self._ledger.newest(head)
+        if not self._assume_empty_ledger:
+            head = await self._ledger.fetch_head()
+        self._assume_empty_ledger = False
+        self._entry_count = 0 if head is None else head.count
+        newest = await self._ledger.read_newest_record(head)
         return call.lease if newest is None else newest.entry
 
     async def _run_stage(
-        self, call: UnfinishedCall, entry: UndoLeaseEntry, stage: Stage, undo: StageFunction | None
+        self, call: UnfinishedCall, entry: UndoLeaseEntry, stage: UndoStage, undo: StageFunction | None
     ) -> bool:
         """Perform steps 1 to 5. Return False if the undo did not run and the ledger must be reread."""
         if undo is None:
-            return await self._write(call, replace(entry, done=stage))
+            return await self._compare_and_append(call, replace(entry, done=stage))
         if self._claim_resources is not None:
             await self._claim_resources()
         async with self._slots.take():
-            self._recovery.require_wanted(self._run)
-            if not await self._take(call, entry):
+            self._recovery.require_undo_needed(self._run)
+            if not await self._acquire(call, entry):
                 return False
             try:
                 await self._run_undo(call, entry, undo)
-            except _UnconfirmedError:
+            except _LeaseUnconfirmedError:
                 return False
-        releasing = self._release(call, replace(entry, done=stage))
-        if stage is Stage.LAST:
-            self._ending_last = self._recovery.beside_the_undos(releasing)
+        release = self._release(call, replace(entry, done=stage))
+        if stage is UndoStage.FINAL:
+            self._final_release_task = self._recovery.spawn(release)
         else:
-            await releasing
+            await release
         return True
 
-    async def _take(self, call: UnfinishedCall, entry: UndoLeaseEntry, margin_s: float = 0) -> bool:
+    async def _acquire(self, call: UnfinishedCall, entry: UndoLeaseEntry, margin_s: float = 0) -> bool:
         """Acquire or renew the lease. Return False if another process won the race."""
-        self._leased_s = asyncio.get_running_loop().time()
-        until_ms = self._calls.now_ms() + self._lease_ms + round(margin_s * 1000)
-        return await self._write(call, replace(entry, runs_until_ms=until_ms))
+        self._acquired_at_s = asyncio.get_running_loop().time()
+        until_ms = self._call_log.now_ms() + self._lease_ms + round(margin_s * 1000)
+        return await self._compare_and_append(call, replace(entry, runs_until_ms=until_ms))
 
     @property
     def _age_s(self) -> float:
-        return asyncio.get_running_loop().time() - self._leased_s
+        return asyncio.get_running_loop().time() - self._acquired_at_s
 
-    async def _check_last(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
+    async def _final_check(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         """Raise NoAnswer unless the undo may start now.
 
         A slow check can leave less time on the lease than the undo's timeout. In that case, repeat it with a longer
@@ -168,47 +168,47 @@ class UndoLease:
     async def _confirm(self, call: UnfinishedCall, entry: UndoLeaseEntry, margin_s: float) -> None:
         """Raise NoAnswer if the lease is lost, or the undo is no longer wanted."""
         try:
-            if self._age_s > _RENEW_AFTER_S and not await self._take(call, entry, margin_s):
-                raise _UnconfirmedError
-            await self._recovery.until_current()  # an operator may have closed the call
+            if self._age_s > _RENEW_AFTER_S and not await self._acquire(call, entry, margin_s):
+                raise _LeaseUnconfirmedError
+            await self._recovery.wait_until_current()  # an operator may have closed the call
             if await self._is_lost():
-                raise _UnconfirmedError
+                raise _LeaseUnconfirmedError
         except ClusterError:
-            raise _UnconfirmedError from None
-        self._recovery.require_wanted(self._run)
+            raise _LeaseUnconfirmedError from None
+        self._recovery.require_undo_needed(self._run)
 
     async def _is_lost(self) -> bool:
         """Whether this process stalled until its lease expired and another process has taken over."""
         if self._age_s < self._lease_ms / 1000:
             return False
-        head = await self._ledger.head()
-        return head is not None and head.count != self._entries
+        head = await self._ledger.fetch_head()
+        return head is not None and head.count != self._entry_count
 
     async def _run_undo(self, call: UnfinishedCall, entry: UndoLeaseEntry, undo: StageFunction) -> None:
         """Run the undo with a timeout. On failure, release the lease and record whether it may still take effect."""
-        try_seq = call.try_seq
+        attempt_seq = call.try_seq
         # A hung undo is retried. The timeout doubles after each failure, so that a merely slow undo eventually
         # completes.
-        most_ms = max(self._lease_ms, _SHORTEST_TRY_MS) << min(call.failures, 10)
+        timeout_ms = max(self._lease_ms, _MIN_UNDO_TIMEOUT_MS) << min(call.failures, 10)
         try:
-            async with timeout(most_ms / 1000):
-                await undo(partial(self._check_last, call, entry))
+            async with timeout(timeout_ms / 1000):
+                await undo(partial(self._final_check, call, entry))
         except Exception as error:
-            failed = entry
+            failure_entry = entry
             if not isinstance(error, NoAnswer):
-                failed = replace(failed, failed_try=try_seq, failed_ms=self._calls.now_ms())
+                failure_entry = replace(failure_entry, failed_try=attempt_seq, failed_ms=self._call_log.now_ms())
             if not isinstance(error, NotCompensated | NoAnswer):
-                began_ms = self._calls.now_ms() - round(self._age_s * 1000)
-                failed = replace(failed, doubt_until_ms=began_ms + self._lease_ms)
-            await retry(partial(self._write, call, failed))
+                started_ms = self._call_log.now_ms() - round(self._age_s * 1000)
+                failure_entry = replace(failure_entry, doubt_until_ms=started_ms + self._lease_ms)
+            await retry(partial(self._compare_and_append, call, failure_entry))
             if isinstance(error, PersonNeeded | NoAnswer):
                 raise
             raise UndoFailedError(error) from None
 
     async def _release(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         """Record that a stage is complete. Log an error if the undo was so slow that another process took over."""
-        is_accepted = await retry(partial(self._write, call, entry))
-        if not is_accepted and not await retry(partial(self._is_next_entry, entry)):
+        is_accepted = await retry(partial(self._compare_and_append, call, entry))
+        if not is_accepted and not await retry(partial(self._is_already_written, entry)):
             log.error(
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
                 tool=self._tool.name,
@@ -216,17 +216,17 @@ class UndoLease:
                 what_to_do="check the later calls on the same thing",
             )
 
-    async def _is_next_entry(self, entry: UndoLeaseEntry) -> bool:
+    async def _is_already_written(self, entry: UndoLeaseEntry) -> bool:
         """Whether a rejected entry was in fact written by an earlier append whose acknowledgement was lost."""
-        later = await self._ledger.entries(await self._ledger.head(), self._entries)
-        return bool(later) and later[0].entry == entry
+        new_records = await self._ledger.read_records(await self._ledger.fetch_head(), self._entry_count)
+        return bool(new_records) and new_records[0].entry == entry
 
-    async def _write(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
+    async def _compare_and_append(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
         """Append an entry to the ledger. Returns False if another process has written to it meanwhile."""
-        head = await self._ledger.append(entry, expect=self._entries, keep_ms=self._tool.quiet_ms)
+        head = await self._ledger.append(entry, expect=self._entry_count, keep_ms=self._tool.quiet_ms)
         if head is None:
             # The log does not support ledgers, so keep the lease in memory.
             call.lease = entry
         elif head.accepted:
-            self._entries = head.count
+            self._entry_count = head.count
         return head is None or head.accepted

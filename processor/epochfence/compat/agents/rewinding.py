@@ -9,8 +9,8 @@ from dataclasses import replace
 
 from epochfence.agents.history.missed_calls import MissedCallsReader
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.call_log import Numbered
-from epochfence.calls.conversations import entries_before
+from epochfence.calls.call_log import LedgerRecord
+from epochfence.calls.conversations import count_seen_entries
 from epochfence.compat.agents.placement import KeptHistory, LoggedCall, LoggedConversation, end_of
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
@@ -37,24 +37,24 @@ async def bookmark_at_end(
     if head.incarnation is None:
         return None
     of_receipts = log.ledger(ledgers.receipts(reader.agent, conversation))
-    receipts = [numbered.entry for numbered in await of_receipts.entries(await of_receipts.head())]
+    receipts = [numbered.entry for numbered in await of_receipts.read_records(await of_receipts.fetch_head())]
     listed = await reader.calls.calls_of(conversation)
-    entries = await ledger.entries(head)
+    entries = await ledger.read_records(head)
     logged = LoggedConversation(
         calls=_calls_of_models(entries, reader.agent),
-        receipts=[(entries_before(receipt.end, head), receipt) for receipt in receipts],
+        receipts=[(count_seen_entries(receipt.end, head), receipt) for receipt in receipts],
         standing=[seen.number for seen in listed if seen.may_stand and seen.entry.get("path")],
         has_declared_turns=any(isinstance(one.entry, TurnMark) and one.entry.is_declared for one in entries),
     )
     if bookmark is not None:
-        history = replace(history, bookmarked=entries_before(bookmark, head))
+        history = replace(history, bookmarked=count_seen_entries(bookmark, head))
     end = end_of(history, logged)
     if end is None:
         raise UsageError(_UNPLACED)
-    return Bookmark(end).text(head)
+    return Bookmark(end).format(head)
 
 
-def _calls_of_models(entries: Iterable[Numbered[ConversationEntry]], agent: str) -> list[LoggedCall]:
+def _calls_of_models(entries: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> list[LoggedCall]:
     """Return the calls made on behalf of a model. Replays add duplicate entries, so keep only the first."""
     calls: dict[tuple[str, str], LoggedCall] = {}
     for numbered in entries:

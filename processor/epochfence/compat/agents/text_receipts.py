@@ -10,8 +10,8 @@ from dataclasses import replace
 from functools import cached_property
 
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.call_log import CallLog, Numbered
-from epochfence.calls.conversations import Seen, entries_before
+from epochfence.calls.call_log import CallLog, LedgerRecord
+from epochfence.calls.conversations import Seen, count_seen_entries
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.compat.agents import text_turns
 from epochfence.compat.agents.text_turns import TextTurn
@@ -36,10 +36,10 @@ class TextReceipts:
         return None if texts is None else texts.salted(self._conversation)
 
     async def _newest_first(self, most: int = _MOST_READ) -> list[Receipt]:
-        self._head = self._head or await self._ledger.head()
+        self._head = self._head or await self._ledger.fetch_head()
         if self._head is None:
             return []
-        entries = await self._ledger.entries(self._head, max(self._head.count - most, 0))
+        entries = await self._ledger.read_records(self._head, max(self._head.count - most, 0))
         return [numbered.entry for numbered in reversed(entries)]
 
     async def record_end(self, head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
@@ -51,7 +51,7 @@ class TextReceipts:
             texts = texts.with_reply(reply)
         receipt = texts.without_older().salted(self._conversation).receipt(bookmark)
         if head is not None and head.incarnation is not None:
-            receipt = replace(receipt, end=Bookmark(head.count).text(head))
+            receipt = replace(receipt, end=Bookmark(head.count).format(head))
         await self._ledger.append(receipt)
 
     async def bookmark(self) -> str | None:
@@ -80,7 +80,7 @@ class TextReceipts:
         if self._turn is None:
             return 0
         receipt = text_turns.last_ended(self._turn, await self._newest_first())
-        return 0 if receipt is None else entries_before(receipt.end, head)
+        return 0 if receipt is None else count_seen_entries(receipt.end, head)
 
     def is_earlier(self, seen: Seen, ended: int, *, has_older_bookmark: bool) -> bool:
         return self._turn is None or text_turns.is_of_earlier_turn(
@@ -88,11 +88,11 @@ class TextReceipts:
         )
 
     async def of_unended_turns(
-        self, requests: list[Numbered[CallRequested]], head: LedgerHead
-    ) -> list[Numbered[CallRequested]]:
+        self, requests: list[LedgerRecord[CallRequested]], head: LedgerHead
+    ) -> list[LedgerRecord[CallRequested]]:
         """Return the requests whose turns are known to have no receipt."""
         recent = await self._newest_first()
-        ends = {receipt.turn: entries_before(receipt.end, head) for receipt in reversed(recent) if receipt.bookmark}
+        ends = {receipt.turn: count_seen_entries(receipt.end, head) for receipt in reversed(recent) if receipt.bookmark}
         # Requests before the oldest receipt read may have receipts beyond the limit, so exclude them.
-        unread = entries_before(recent[-1].end, head) if len(recent) == _MOST_READ else 0
+        unread = count_seen_entries(recent[-1].end, head) if len(recent) == _MOST_READ else 0
         return [one for one in requests if one.number > ends.get(one.entry.note.get("turn", ""), unread)]

@@ -29,7 +29,7 @@ from epochfence.agents.values.answers import stored_answer
 from epochfence.agents.values.serialization import json_form
 from epochfence.agents.values.stored_errors import rebuilt_error, text_for_model
 from epochfence.calls import Ended, RunningCall
-from epochfence.calls.call_log import read
+from epochfence.calls.call_log import parse_json_object
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.errors import EpochfenceError, UsageError
@@ -212,7 +212,7 @@ class Execution:
         """Return the framework's stored response, or raise the tool's interrupt or NotDone."""
         assert self._call is not None
         self._call.warn_of_conflict()
-        said = read(ended.outcome.payload) if isinstance(ended.outcome, Committed | Failed) else {}
+        said = parse_json_object(ended.outcome.payload) if isinstance(ended.outcome, Committed | Failed) else {}
         if "answer" in said or "returned" in said:
             if "answer" in said:
                 return said["answer"]
@@ -281,7 +281,7 @@ class WholeRuns(ABC):
     def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
         """Return a future that resolves once the call's cancellation is logged, or None if none is pending."""
         run = self._core.calls.unfinished.runs.get(call_id)
-        if run is None or (cancelling := run.cancelling) is None or cancelling.done():
+        if run is None or (cancelling := run.cancel_task) is None or cancelling.done():
             return None
 
         async def written() -> None:

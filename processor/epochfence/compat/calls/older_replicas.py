@@ -21,10 +21,10 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
-from epochfence.calls.call_log import CallLog, kind_of
-from epochfence.calls.finishing.tries_ledger import stored_ending
-from epochfence.calls.open_calls import OpenCalls, UnfinishedCall, target_of
-from epochfence.calls.run_state import Phase, Run
+from epochfence.calls.call_log import CallLog, parse_call_kind
+from epochfence.calls.finishing.tries_ledger import read_attempt_outcome
+from epochfence.calls.open_calls import OpenCalls, UnfinishedCall, compute_target
+from epochfence.calls.run_state import Run, RunPhase
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.compat.calls.undo_barrier import has_barred_older_replicas
@@ -74,7 +74,7 @@ class OlderReplicas:
         if call is None:
             return None
         run = self._unfinished.runs.get(call.call_id)
-        if run is not None and run.phase is Phase.IN_DOUBT and _is_closed_early(call, found.timestamp_ms):
+        if run is not None and run.phase is RunPhase.IN_DOUBT and _is_closed_early(call, found.timestamp_ms):
             return self._reopen(call, run)
         if call.finishes and not call.is_cancelled and self._is_news(found):
             return self._report_undo(call)
@@ -90,8 +90,10 @@ class OlderReplicas:
             call_id=call.call_id,
             what_to_do="upgrade or end the replicas of epochfence 0.2.0, and give all replicas the same settle",
         )
-        if call.released is not None and call.released.decision.dispatch is not None:
-            self._unfinished.note_target(call.call_id, target_of(call.tool, call.released.decision.dispatch.arguments))
+        if call.undo_decision is not None and call.undo_decision.decision.dispatch is not None:
+            self._unfinished.add_target(
+                call.call_id, compute_target(call.tool, call.undo_decision.decision.dispatch.arguments)
+            )
         calls = self._calls
         await asyncio.sleep((_settled_ms(call) - calls.now_ms()) / 1000)
         now_ms = calls.connection.now_ms()
@@ -111,7 +113,7 @@ class OlderReplicas:
         taken_back_ms = self._undo_calls.get(undo_id(decision.call_id))
         if taken_back_ms is None or found.timestamp_ms < taken_back_ms or not self._is_news(found):
             return None
-        kind = kind_of(decision.call_id)
+        kind = parse_call_kind(decision.call_id)
         # Version 0.2.0 accepts the result of a conflicting call only if the call has a key.
         if kind == "key" or (kind == "step" and decision.reason is Reason.DUPLICATE):
             return self._report_answer(decision)
@@ -120,7 +122,7 @@ class OlderReplicas:
     async def _report_answer(self, decision: Decision) -> None:
         """Log an error if the request has no labels, which identifies 0.2.0. Later versions check for a rollback."""
         with suppress(EpochfenceError):
-            request = await self._calls.tool_call(decision.call_id, decision.input.offset)
+            request = await self._calls.fetch_tool_call(decision.call_id, decision.input.offset)
             if not request.labels:
                 log.error(
                     "a replica of epochfence 0.2.0 may have told its caller that a call stands which was taken back",
@@ -132,10 +134,10 @@ class OlderReplicas:
         """Log an error unless the undo came from this version, which writes the barrier and an outcome first."""
         ref = CallRef(call.call_id, call.token.incarnation)
         with suppress(EpochfenceError):
-            has_ending = await stored_ending(self._calls, ref) is not None
+            has_ending = await read_attempt_outcome(self._calls, ref) is not None
             if has_ending and await has_barred_older_replicas(self._calls, ref):
                 return
-            if self._calls.is_surely_remembered(call.opened_ms):
+            if self._calls.is_within_retention(call.opened_ms):
                 log.error(
                     "an older replica has undone a call that was to be finished",
                     call_id=call.call_id,
@@ -156,8 +158,8 @@ def _is_closed_early(call: UnfinishedCall, closed_ms: int) -> bool:
 def _must_settle(call: UnfinishedCall) -> bool:
     """Whether `_settled_ms` is the earliest time at which this version would close the call."""
     dispatch = None
-    if call.released is not None:
-        dispatch = call.released.decision.dispatch
+    if call.undo_decision is not None:
+        dispatch = call.undo_decision.decision.dispatch
     if dispatch is None or dispatch.evidence is not None or call.had_no_effect:
         return False
     if block_of(call.call_id, call.tool.name) is not None:

@@ -3,7 +3,7 @@
 The barrier is an undo lease that never expires. Version 0.3.0 waits for it, while later versions ignore it.
 """
 
-from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, Numbered
+from epochfence.calls.call_log import KEEP_WHILE_UNDONE_MS, CallLog, LedgerRecord
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry
 from epochfence.protocol.conventions.tries import BARS_OLDER_REPLICAS
@@ -16,15 +16,15 @@ async def bar_older_replicas(calls: CallLog, call: CallRef) -> bool:
     """Write the barrier. Return False if an undo has already started, in which case the call must not be finished."""
     turns = calls.ledger(ledgers.undos(call))
     head = await turns.append(BARS_OLDER_REPLICAS, expect=0, keep_ms=KEEP_WHILE_UNDONE_MS)
-    return _begins_with_the_bar(await turns.entries(head))
+    return _begins_with_the_bar(await turns.read_records(head))
 
 
 async def has_barred_older_replicas(calls: CallLog, call: CallRef) -> bool:
     turns = calls.ledger(ledgers.undos(call))
-    return _begins_with_the_bar(await turns.entries(await turns.head()))
+    return _begins_with_the_bar(await turns.read_records(await turns.fetch_head()))
 
 
-def _begins_with_the_bar(turns: list[Numbered[UndoLeaseEntry]]) -> bool:
+def _begins_with_the_bar(turns: list[LedgerRecord[UndoLeaseEntry]]) -> bool:
     return bool(turns) and turns[0].entry == BARS_OLDER_REPLICAS
 
 

@@ -17,9 +17,9 @@ from functools import partial
 from typing import Any
 
 from epochfence.calls import Key
-from epochfence.calls.call_log import CallLog, Standing, read
-from epochfence.calls.identity import newest_run, standing_run
-from epochfence.calls.key_conflicts import differing_keys
+from epochfence.calls.call_log import CallLog, CallState, parse_json_object
+from epochfence.calls.identity import fetch_newest_run, find_run_with_effect
+from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.clients import Cancelled, call_ids
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig
@@ -93,8 +93,8 @@ class AccountKey(Key):
 
     async def _keep_released_id(self, calls: CallLog) -> None:
         """Switch to call ids without an account if a 0.2.0 call with this key may still be in effect."""
-        state = await standing_run(calls, partial(self._call_id, "")) if self._account_name else None
-        if state is not None and "account" not in read(await _arguments_of(calls, state)):
+        state = await find_run_with_effect(calls, partial(self._call_id, "")) if self._account_name else None
+        if state is not None and "account" not in parse_json_object(await _arguments_of(calls, state)):
             self._account_name = ""
             self.first_id = self.run_id(0)
 
@@ -104,21 +104,21 @@ class AccountKey(Key):
         head = await calls.append(name, self._entry, expect=0, keep_ms=_KEEP_MS)
         if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
             return []
-        entries = [entry.fields for entry in await calls.entries(head, max(head.count - _ACCOUNTS, 0))]
+        entries = [entry.fields for entry in await calls.read_records(head, max(head.count - _ACCOUNTS, 0))]
         if self._entry in entries:
             # Already registered, so only extend the ledger's retention.
-            await calls.head(name, keep_ms=_KEEP_MS)
+            await calls.fetch_head(name, keep_ms=_KEEP_MS)
         else:
             await calls.append(name, self._entry, keep_ms=_KEEP_MS)
         others = {entry["account"]: entry for entry in entries if entry["account"] != self._entry["account"]}
         return list(others.values())
 
-    async def _standing(self, calls: CallLog, account: str) -> Standing | None:
-        newest = await newest_run(calls, self._call_id(account, 0))
-        state = await standing_run(calls, partial(self._call_id, account), newest)
-        return state if state is not None and await calls.has_effect(state.call_id) else None
+    async def _standing(self, calls: CallLog, account: str) -> CallState | None:
+        newest = await fetch_newest_run(calls, self._call_id(account, 0))
+        state = await find_run_with_effect(calls, partial(self._call_id, account), newest)
+        return state if state is not None and await calls.may_have_effect(state.call_id) else None
 
-    async def _judge(self, calls: CallLog, other: dict[str, Any], state: Standing) -> None:
+    async def _judge(self, calls: CallLog, other: dict[str, Any], state: CallState) -> None:
         """Apply the rules in the module docstring to another account's call."""
         # Digests computed under different `account` settings are not comparable, so assume that they may match.
         may_be_ours = other["lasting"] == self._entry["lasting"] or other["by"] != self._entry["by"]
@@ -131,10 +131,10 @@ class AccountKey(Key):
                 "If both have one account, it takes effect twice: see `account` in the config"
             )
 
-    async def require_same_environment(self, calls: CallLog, state: Standing) -> None:
+    async def require_same_environment(self, calls: CallLog, state: CallState) -> None:
         """Raise PerhapsRepeatedError unless the earlier call certainly belongs to this account."""
         account = self._session.account
-        theirs = read(await _arguments_of(calls, state)).get("environment", account.environment)
+        theirs = parse_json_object(await _arguments_of(calls, state)).get("environment", account.environment)
         if self._entry["by"] is None and not account.owns(theirs):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
 
@@ -148,10 +148,10 @@ def differing_arguments(ours: Values, theirs: Values, schema: Schema) -> list[st
     defaults = {name: parameter.get("default") for name, parameter in listed.items()}
     added = {name for name in listed if name in (schema.get("required") or ()) and name not in theirs}
     removed = theirs.keys() - ours.keys() - listed.keys() if listed else set()
-    return [name for name in differing_keys(defaults | ours, defaults | theirs) if name not in added | removed]
+    return [name for name in find_differing_keys(defaults | ours, defaults | theirs) if name not in added | removed]
 
 
-async def _arguments_of(calls: CallLog, state: Standing) -> bytes | None:
+async def _arguments_of(calls: CallLog, state: CallState) -> bytes | None:
     if isinstance(state, Cancelled):
         return None
-    return (await calls.tool_call(state.call_id, state.incarnation)).arguments
+    return (await calls.fetch_tool_call(state.call_id, state.incarnation)).arguments

@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from functools import partial
 
 from epochfence.calls import Ended
-from epochfence.calls.finishing.client_retries import Fate, Repeat, RepeatAction
-from epochfence.calls.finishing.deliveries import Deliveries, Delivery
+from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
+from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Log
 from epochfence.mcp_proxy.fence import model_messages, result_notes
@@ -36,7 +36,7 @@ class Finishing:
     """Tracks one daemon's finishing calls, and replies to their clients."""
 
     def __init__(self, read_body: ReadBody) -> None:
-        self.deliveries = Deliveries()
+        self.deliveries = DeliveryTracker()
         self.recipients = Recipients(self.deliveries)
         self.running: dict[Delivery, FinishingCall] = {}
         self._read_body = read_body
@@ -52,7 +52,7 @@ class Finishing:
         if call.delivery.call_id != call_id:
             call.delivery.call_id = call_id
             await self.deliveries.record_request(call.delivery)
-        while not call.reply.done() and (other := await self.deliveries.find_open_elsewhere(call.delivery)):
+        while not call.reply.done() and (other := await self.deliveries.find_running_duplicate(call.delivery)):
             await self._wait_for(other, call, None)
         await self._answer_from(call, [other for other in self.deliveries.pending.values() if other.client() is None])
 
@@ -66,7 +66,7 @@ class Finishing:
             first = self.running.get(earlier)
             # Compare before waiting: a write made during the wait does not come between the two calls.
             facts = self._facts(call, earlier)
-            if earlier.fate is Fate.RUNNING:
+            if earlier.status is EffectStatus.RUNNING:
                 is_wanted = facts.action is RepeatAction.WAIT
                 await self._wait_for(earlier, call, call.tool.max_timeout_s if is_wanted else call.settle_s)
             else:
@@ -75,14 +75,16 @@ class Finishing:
                     # Its outcome was delivered to another call in the meantime.
                     continue
             if not call.reply.done():
-                self._answer_repeat(call, earlier, first, facts._replace(fate=self._facts(call, earlier).fate))
+                self._answer_repeat(
+                    call, earlier, first, facts._replace(original_status=self._facts(call, earlier).original_status)
+                )
 
-    def _facts(self, call: FinishingCall, earlier: Delivery) -> Repeat:
+    def _facts(self, call: FinishingCall, earlier: Delivery) -> RepeatedCall:
         # A server that has received a cancellation may never respond.
         is_stopped = earlier in self.running and self.running[earlier].is_cancellation_sent
         listed = call.session.tools.get(call.name)
-        return Repeat(
-            Fate.UNKNOWN if is_stopped else earlier.fate,
+        return RepeatedCall(
+            EffectStatus.UNKNOWN if is_stopped else earlier.status,
             is_same_account=call.session.account.owns(earlier.environment),
             has_write_between=call.tool.key is None and self.recipients.has_written_since(call.session, earlier),
             is_idempotent=listed is not None and listed.is_idempotent,
@@ -93,10 +95,10 @@ class Finishing:
         # Only a retry defers the original's cancellation.
         first = self.running.get(earlier) if self._facts(repeat, earlier).is_retry else None
         with repeat.repeating(first):
-            await first_of(earlier.ended, repeat.reply, timeout_s=longest_s)
+            await first_of(earlier.outcome_ready, repeat.reply, timeout_s=longest_s)
 
     def _answer_repeat(
-        self, repeat: FinishingCall, earlier: Delivery, first: FinishingCall | None, facts: Repeat
+        self, repeat: FinishingCall, earlier: Delivery, first: FinishingCall | None, facts: RepeatedCall
     ) -> None:
         """Carry out `comparison.action`. `original_call` is set if the original was running in this daemon."""
         if facts.action is RepeatAction.REPLAY:
@@ -109,7 +111,7 @@ class Finishing:
             self._tell(repeat, earlier, repeat.line_for(answer))
         elif facts.action is RepeatAction.WAIT:
             repeat.tell(model_messages.under_way(repeat.name))
-        elif facts.action is RepeatAction.REFUSE:
+        elif facts.action is RepeatAction.REJECT:
             self._refuse_once(repeat, earlier, facts)
         elif facts.is_retry and first and first.answer and first.had_no_effect and not first.is_cancellation_sent:
             # The original failed while this retry was waiting for it, so the retry gets the same error.
@@ -119,13 +121,13 @@ class Finishing:
         if first is not None and repeat.reply.done():
             first.is_told_to_wait = True
 
-    def _refuse_once(self, repeat: FinishingCall, earlier: Delivery, facts: Repeat) -> None:
+    def _refuse_once(self, repeat: FinishingCall, earlier: Delivery, facts: RepeatedCall) -> None:
         """Reject this repeat, but let the next one run. The outcome is never revealed to another account."""
         outcome = self._outcome_of(earlier, repeat.session) if facts.is_same_account else None
         refusal = model_messages.not_a_retry(repeat.name, earlier.age_s, outcome)
         if facts.is_retry:
             self._tell(repeat, earlier, model_messages.not_repeated(repeat.name, has_key=repeat.tool.key is not None))
-        elif facts.is_same_account and earlier.fate is not Fate.RUNNING:
+        elif facts.is_same_account and earlier.status is not EffectStatus.RUNNING:
             self._tell(repeat, earlier, refusal)
         else:
             earlier.refused_for.append(repeat.session.account.environment)
@@ -158,7 +160,7 @@ class Finishing:
         finally:
             del self.running[call.delivery]
             if not call.started.done():
-                call.delivery.end(Fate.FAILED)
+                call.delivery.set_outcome(EffectStatus.FAILED)
 
     def _say_under_way(self, call: FinishingCall) -> None:
         if not call.reply.done():
@@ -177,32 +179,32 @@ class Finishing:
         outcome = None if ended is None else ended.outcome
         reply = model_messages.not_recorded(call.name) if ended is None else call.reply_for(ended, self._read_body)
         if isinstance(outcome, Committed):
-            delivery.end(Fate.SUCCEEDED, outcome.payload)
+            delivery.set_outcome(EffectStatus.SUCCEEDED, outcome.payload)
         elif call.evident_fate is not None:
-            delivery.end(call.evident_fate, call.payload)
+            delivery.set_outcome(call.evident_fate, call.payload)
             reply = call.servers_line()
-        elif call.in_core is not None and call.in_core.facts.is_found_absent:
-            delivery.end(Fate.FAILED)
+        elif call.in_core is not None and call.in_core.advice_inputs.lookup_found_nothing:
+            delivery.set_outcome(EffectStatus.FAILED)
         elif isinstance(outcome, UnderWay):
             # The lookup is still checking whether the call took effect.
             self._say_under_way(call)
         else:
-            delivery.end(Fate.UNKNOWN)
-        is_being_undone = delivery.fate is Fate.UNKNOWN and ended is not None and call.can_be_undone
+            delivery.set_outcome(EffectStatus.UNKNOWN)
+        is_being_undone = delivery.status is EffectStatus.UNKNOWN and ended is not None and call.can_be_undone
         if not is_being_undone:
-            self.deliveries.follow(delivery)
+            self.deliveries.watch(delivery)
 
         if call.reply.done():
-            if is_being_undone or (delivery.fate is Fate.FAILED and not call.is_told_to_wait):
+            if is_being_undone or (delivery.status is EffectStatus.FAILED and not call.is_told_to_wait):
                 # No notice is needed: the model correctly assumes that the call had no effect.
                 self.deliveries.mark_received(delivery)
-            elif delivery.fate is not Fate.UNKNOWN and delivery.call_id not in self.deliveries.pending:
+            elif delivery.status is not EffectStatus.UNKNOWN and delivery.call_id not in self.deliveries.pending:
                 self.note_left(call)
-        elif delivery.fate is Fate.UNKNOWN and call.has_only_a_doubtful_error:
+        elif delivery.status is EffectStatus.UNKNOWN and call.has_only_a_doubtful_error:
             # Forward the server's error. An "in doubt" notice is appended to it, or to a later result.
             self.deliveries.mark_pending(delivery)
             call.tell(call.servers_line())
-        elif delivery.fate is Fate.FAILED:
+        elif delivery.status is EffectStatus.FAILED:
             call.tell(reply)
         else:
             self._tell(call, delivery, reply)
@@ -226,11 +228,11 @@ class Finishing:
         return to_line(result_notes.with_notes(answer, notes))
 
     def _outcome_of(self, delivery: Delivery, session: Session) -> str:
-        if delivery.fate is Fate.SUCCEEDED:
+        if delivery.status is EffectStatus.SUCCEEDED:
             return model_messages.has_succeeded(self._read_body(delivery.payload))
-        if delivery.fate is Fate.FAILED:
+        if delivery.status is EffectStatus.FAILED:
             return model_messages.has_failed(delivery.payload)
-        if delivery.fate is Fate.RUNNING:
+        if delivery.status is EffectStatus.RUNNING:
             return model_messages.IS_RUNNING
         listed = session.tools.get(delivery.tool.partition("/")[2])
         return model_messages.is_in_doubt(is_idempotent=listed is not None and listed.is_idempotent)

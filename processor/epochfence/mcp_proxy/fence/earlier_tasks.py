@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from epochfence.calls import Calls
-from epochfence.calls.advice.rules import Advice, CallFacts, GivenUp
+from epochfence.calls.advice.rules import AbortedState, Advice, AdviceInputs
 from epochfence.calls.advice.texts import ADVICE, describe_rollback
-from epochfence.calls.call_log import CallLog, Standing, is_absent
+from epochfence.calls.call_log import CallLog, CallState, has_no_effect
 from epochfence.calls.run_state import Run
 from epochfence.clients import Committed, Escalated, Failed, Permit
 from epochfence.errors import ClusterError
@@ -68,8 +68,8 @@ async def earlier_task(
     calls: Calls, server: ServerConfig, session: Session, task_id: str, read_body: Callable[[bytes | None], Values]
 ) -> EarlierTask | None:
     """Reconstruct a task, or return None if the server should respond. Raises ClusterError or ServerGoneError."""
-    head = await calls.log.head(_ledger_name(server, task_id))
-    entries = [] if head is None else await calls.log.entries(head, max(head.count - _ENTRIES, 0))
+    head = await calls.log.fetch_head(_ledger_name(server, task_id))
+    entries = [] if head is None else await calls.log.read_records(head, max(head.count - _ENTRIES, 0))
     lasting = session.account.lasting
     # Candidates may belong to this client under a previous token. Those with its environment certainly are its own.
     of_account = [entry.fields for entry in entries if entry.fields["lasting"] == lasting or server.account == []]
@@ -83,7 +83,7 @@ async def earlier_task(
     entry = (of_environment or of_account)[-1]
     call_id, incarnation = entry["call"]
     task = {"taskId": task_id, **entry["task"]}
-    state, undo = await calls.log.with_undo(await calls.log.state(call_id))
+    state, undo = await calls.log.fetch_with_undo(await calls.log.fetch_state(call_id))
     # `Permit` means still running. A different incarnation means that the call expired and its id was reused.
     if isinstance(state, Permit) and state.incarnation == incarnation:
         running = servers_state if servers_state.get("status") in RUNNING else task | {"status": "working"}
@@ -99,7 +99,7 @@ async def earlier_task(
     return EarlierTask(task | {"status": "completed", "result": {"resultType": "complete", **result}}, lambda: None)
 
 
-def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
+def _words(tool: str, state: CallState | None, undo: CallState | None) -> str:
     """Build the error message for the model. `undo_state` is the state of the call's rollback, if any."""
     if state is None:
         return model_messages.forgotten(tool)
@@ -107,7 +107,7 @@ def _words(tool: str, state: Standing | None, undo: Standing | None) -> str:
         return f"{tool} has failed. Nothing was done."
     if undo is not None:
         return f"{describe_rollback(tool, undo)} {ADVICE[Advice.RETRY_ONLY_IF_ASKED]}"
-    if isinstance(state, GivenUp) and (is_absent(state) or isinstance(state, Escalated)):
-        return model_messages.given_up(tool, state, CallFacts(can_undo=True, is_restored=True), "it was given up")
+    if isinstance(state, AbortedState) and (has_no_effect(state) or isinstance(state, Escalated)):
+        return model_messages.given_up(tool, state, AdviceInputs(can_undo=True, is_restored=True), "it was given up")
     # The undo may need the task's result, which an earlier daemon may have lost.
     return f"{tool} was given up, and its effect is not undone yet. {ADVICE[Advice.DO_NOT_REPEAT]}"

@@ -15,7 +15,7 @@ from functools import cached_property
 from typing import Any
 
 from epochfence.calls import Ended, Identity, RunningCall
-from epochfence.calls.advice.rules import CallFacts
+from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.lifecycle import Call
 from epochfence.calls.run_state import Run
 from epochfence.clients import Cancelled, Committed, Failed, NoEffect
@@ -199,14 +199,14 @@ class ProxiedCall(ABC):
         if isinstance(outcome, Failed | Cancelled) or (self.run is None and ended.run is not None):
             return model_messages.nothing_done(self.name, "it was given up before it began")
         facts = replace(
-            CallFacts() if self.in_core is None else self.in_core.facts,
+            AdviceInputs() if self.in_core is None else self.in_core.advice_inputs,
             can_undo=self.can_be_undone,
             wait_timeout_ms=int(self.tool.timeout_s * 1000),
         )
         listed = self.session.tools.get(self.name)
         # The server deduplicates identical calls, so a retry is safe.
         if listed is not None and listed.is_idempotent and self.tool.key is None:
-            facts = replace(facts, joins_equal_call=True, reruns_if_absent=True)
+            facts = replace(facts, deduplicates_repeats=True, reruns_if_no_effect=True)
         return model_messages.given_up(self.name, outcome, facts, self._why_it_does_not_count())
 
     def _why_it_does_not_count(self) -> str:

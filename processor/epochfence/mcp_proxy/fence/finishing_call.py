@@ -12,7 +12,7 @@ from functools import cached_property
 from weakref import ref
 
 from epochfence.calls import RunningCall
-from epochfence.calls.finishing.client_retries import Fate
+from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.deliveries import Delivery
 from epochfence.calls.run_state import Run
 from epochfence.errors import EpochfenceError
@@ -98,7 +98,7 @@ class FinishingCall(ProxiedCall):
         """Run the tool once the client's earlier calls have been sent."""
         # On a log without ledgers the runtime cannot finish calls, so extend the deadline instead.
         if not running.run.tool.finishes:
-            running.run.postpone(FINISH_S)
+            running.run.extend_deadline(FINISH_S)
         try:
             if self.before_sending is not None:
                 await self.before_sending(running.call_id)
@@ -111,7 +111,7 @@ class FinishingCall(ProxiedCall):
     async def _ask_server(self, run: Run) -> ServerAnswer:
         assert self.in_core is not None
         # Disable the runtime's retries: only the model may resend a request.
-        self.in_core.leave_finishing_call()
+        self.in_core.detach_finishing_call()
         self.delivery.call_id = run.call_id
         self.delivery.arguments = self.bodies[0]
         self.started.set_result(None)
@@ -130,11 +130,11 @@ class FinishingCall(ProxiedCall):
     def _end_waiting(self) -> None:
         """Also restart the deadline, because a lost request may take effect for another `timeout_s`."""
         if self.run is not None and self.run.tool.finishes:
-            self.run.restart(self.tool.timeout_s)
+            self.run.restart_timeout(self.tool.timeout_s)
             has_lost_client = self.is_cancelled or self.is_told_to_wait or bool(self.repeats)
             if self.has_succeeded and (has_lost_client or not self.session.presence.reads(self.request["id"])):
                 # Move the deadline into the past, so that a success that missed its client is recorded as late.
-                self.run.postpone(-self.tool.timeout_s - 1)
+                self.run.extend_deadline(-self.tool.timeout_s - 1)
         super()._end_waiting()
 
     def _show_progress_to_repeats(self, notification: Message) -> None:
@@ -163,11 +163,11 @@ class FinishingCall(ProxiedCall):
         return super().had_no_effect
 
     @property
-    def evident_fate(self) -> Fate | None:
+    def evident_fate(self) -> EffectStatus | None:
         """The status that the response proves regardless of the log. A success is final only if there is no undo."""
         if self.had_no_effect:
-            return Fate.FAILED
-        return Fate.SUCCEEDED if self.has_succeeded and not self.tool.has_undo else None
+            return EffectStatus.FAILED
+        return EffectStatus.SUCCEEDED if self.has_succeeded and not self.tool.has_undo else None
 
     @property
     def has_only_a_doubtful_error(self) -> bool:

@@ -7,7 +7,7 @@ return sentence fragments that complete "The earlier call ...".
 import json
 from typing import Any
 
-from epochfence.calls.advice.rules import Advice, CallFacts, GivenUp
+from epochfence.calls.advice.rules import AbortedState, Advice, AdviceInputs
 from epochfence.calls.advice.texts import ADVICE, NO_FOLLOW_UP, describe_advice, describe_failure
 from epochfence.mcp_proxy.fence.server_errors import EXCERPT_CHARACTERS
 from epochfence.mcp_proxy.json_paths import text_of
@@ -37,7 +37,7 @@ def perhaps_another_account(tool: str, why: str) -> str:
     )
 
 
-def given_up(tool: str, state: GivenUp, facts: CallFacts, cause: str | None = None) -> str:
+def given_up(tool: str, state: AbortedState, facts: AdviceInputs, cause: str | None = None) -> str:
     return f"{describe_failure(tool, state, facts, cause)} {describe_advice(state, facts)}"
 
 

@@ -14,8 +14,8 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
-from epochfence.calls.call_log import Standing
-from epochfence.calls.finishing.remote_attempt import report_late_end
+from epochfence.calls.call_log import CallState
+from epochfence.calls.finishing.remote_attempt import report_late_outcome
 from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.clients import Committed
 from epochfence.clients.ledgers import LedgersUnavailableError
@@ -112,7 +112,7 @@ class CallOpener:
             body["arguments"] = Secrets(call.server, call.tool, listed, body["arguments"]).arguments
         return body
 
-    async def _end_repetition(self, call: ProxiedCall, identity: AccountKey, earlier: Standing) -> None:
+    async def _end_repetition(self, call: ProxiedCall, identity: AccountKey, earlier: CallState) -> None:
         """Raise PerhapsRepeatedError rather than reveal an earlier call that may belong to another account."""
         # The duplicate has its own body files, which should expire with the earlier call.
         await self._bodies.note_call(earlier.call_id, *call.bodies)
@@ -181,7 +181,7 @@ class CallOpener:
         if not running.run.tool.finishes:  # the log has no ledgers
             self._calls.give_up(running.call_id)
             return await serving
-        self._late_ends.spawn(report_late_end(self._calls.log, running.run, serving))
+        self._late_ends.spawn(report_late_outcome(self._calls.log, running.run, serving))
         raise ToolError
 
     async def _serve(self, call: ProxiedCall, running: RunningCall) -> bytes:

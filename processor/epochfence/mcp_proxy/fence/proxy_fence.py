@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from epochfence.calls import Calls, Ended
 from epochfence.calls.advice.texts import RETRY_WHEN_FREE
 from epochfence.calls.key_conflicts import KeyConflictError
-from epochfence.calls.open_calls import UnfinishedCall, as_target
+from epochfence.calls.open_calls import UnfinishedCall, hash_target
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.round_trip import end_tasks
@@ -174,7 +174,7 @@ class ProxyFence(SessionFence):
             return any(own_or_undo in self._calls.unfinished.calls for own_or_undo in (call_id, undo_id(call_id)))
 
         async def is_remembered(call_id: str) -> bool:
-            return await self._calls.log.state(call_id) is not None
+            return await self._calls.log.fetch_state(call_id) is not None
 
         while True:
             try:
@@ -436,7 +436,7 @@ class ProxyFence(SessionFence):
     def _take_tool_end(self, call: ProxiedCall) -> None:
         """A late response may correct an outcome that was already reported to the model."""
         self._at_servers.discard(call)
-        if isinstance(call, FinishingCall) and call.delivery.ended.done() and call.evident_fate is not None:
+        if isinstance(call, FinishingCall) and call.delivery.outcome_ready.done() and call.evident_fate is not None:
             self._finishing.deliveries.resolve(call.delivery, call.evident_fate, call.payload)
 
     # ---- start timeouts ----------------------------------------------------------------------------------------------
@@ -488,7 +488,7 @@ class ProxyFence(SessionFence):
         tool = self._tools[f"{self.config.server.name}/{call.name}"]
         for target in [*call.targets, tool.target(call.bodies[0])]:
             if target is not None:
-                call_ids += self._calls.unfinished.with_target(as_target(tool, target))
+                call_ids += self._calls.unfinished.find_by_target(hash_target(tool, target))
         return call_ids
 
     def _running_in_the_way(self, call: ProxiedCall) -> list[ProxiedCall]:

@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from epochfence.calls.finishing.client_retries import Fate
-from epochfence.calls.finishing.deliveries import KEEP_S, Deliveries, Delivery
+from epochfence.calls.finishing.client_retries import EffectStatus
+from epochfence.calls.finishing.deliveries import DELIVERY_RETENTION_S, Delivery, DeliveryTracker
 from epochfence.mcp_proxy.transport.client_presence import ONE_TURN_S
 from epochfence.mcp_proxy.transport.messages import id_text
 from epochfence.mcp_proxy.transport.session import Session
@@ -25,7 +25,7 @@ _CROSSING_S = 5.0
 
 def may_repeat(session: Session, delivery: Delivery) -> bool:
     """Whether an identical call from this session could be the original client's repeat."""
-    if delivery.age_s > KEEP_S or session.account.environment in delivery.refused_for:
+    if delivery.age_s > DELIVERY_RETENTION_S or session.account.environment in delivery.refused_for:
         return False
     if delivery.has_client:
         return delivery.client() is session
@@ -36,14 +36,18 @@ def is_recipient(session: Session, delivery: Delivery) -> bool:
     """Whether the session belongs to the original client, or to its successor after a reconnect."""
     if delivery.client() is session:
         return True
-    return not delivery.has_client and session.began_s > delivery.at_s and session.account.owns(delivery.environment)
+    return (
+        not delivery.has_client
+        and session.began_s > delivery.requested_at_s
+        and session.account.owns(delivery.environment)
+    )
 
 
 @dataclass
 class _UnreadNote:
     """`callers` are the sessions that may serve the same model message: some clients open one for each call."""
 
-    fate: Fate
+    fate: EffectStatus
     session: Session
     callers: set[Session]
 
@@ -51,7 +55,7 @@ class _UnreadNote:
 class Recipients:
     """Tracks the writes that a daemon's clients have made, and the outcomes that they have read."""
 
-    def __init__(self, deliveries: Deliveries) -> None:
+    def __init__(self, deliveries: DeliveryTracker) -> None:
         self._deliveries = deliveries
         self._just_sent: dict[tuple[Session, str], list[Delivery]] = {}
         """The outcomes in each response, by session and request id, until the race window closes."""
@@ -64,7 +68,7 @@ class Recipients:
     def note_write(self, session: Session, digest: str, running: Iterable[Delivery]) -> None:
         """Record a write, after which a repeat of the client's other calls no longer counts as a retry."""
         self._last_write[session] = digest, asyncio.get_running_loop().time()
-        self._deliveries.note_write(session.account.environment, digest)
+        self._deliveries.record_client_write(session.account.environment, digest)
         for delivery in [*self._deliveries.pending.values(), *running]:
             if not delivery.has_write_after and delivery.digest != digest and is_recipient(session, delivery):
                 delivery.has_write_after = True
@@ -74,12 +78,12 @@ class Recipients:
     def has_written_since(self, session: Session, delivery: Delivery) -> bool:
         """Whether the original client or this session has made a different write since the call."""
         digest, at_s = self._last_write.get(session, (delivery.digest, 0))
-        return delivery.has_write_after or (digest != delivery.digest and at_s > delivery.at_s)
+        return delivery.has_write_after or (digest != delivery.digest and at_s > delivery.requested_at_s)
 
     def is_note_due(self, session: Session, delivery: Delivery) -> bool:
         unread = self._unread_notes.get(delivery)
-        is_sent = unread is not None and unread.fate is delivery.fate
-        return delivery.fate is not Fate.RUNNING and not is_sent and is_recipient(session, delivery)
+        is_sent = unread is not None and unread.fate is delivery.status
+        return delivery.status is not EffectStatus.RUNNING and not is_sent and is_recipient(session, delivery)
 
     def note_sent(self, delivery: Delivery, session: Session, request_id: object, *, as_note: bool = False) -> None:
         """Record that the response to `request_id` carries this outcome."""
@@ -89,7 +93,7 @@ class Recipients:
             return
         if as_note:
             self._sent_as_note.add(delivery)
-            note = self._unread_notes[delivery] = _UnreadNote(delivery.fate, session, {session})
+            note = self._unread_notes[delivery] = _UnreadNote(delivery.status, session, {session})
             asyncio.get_running_loop().call_later(ONE_TURN_S, self._receive_when_idle, delivery, note)
         else:
             self._receive(delivery, session)
@@ -103,7 +107,7 @@ class Recipients:
         if self._unread_notes.get(delivery) is not note:
             return
         left_s = round(ONE_TURN_S - min(caller.idle_s for caller in note.callers), 3)
-        if note.fate is not delivery.fate or delivery.call_id not in self._deliveries.pending:
+        if note.fate is not delivery.status or delivery.call_id not in self._deliveries.pending:
             # The outcome has changed and needs a new notice, or is no longer pending.
             del self._unread_notes[delivery]
         elif left_s > 0:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from epochfence.calls import Calls
-from epochfence.calls.call_log import is_over
+from epochfence.calls.call_log import is_settled
 from epochfence.clients import Escalated, Permit
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.core_terms import digest_of
@@ -49,7 +49,7 @@ async def newest_claimants(calls: Calls, resources: Iterable[str]) -> list[str]:
     """Return the id of the last call to claim each resource. Raises ClusterError."""
     call_ids = []
     for name in resources:
-        claim = await calls.log.ledger(ledgers.resource(name)).read_newest()
+        claim = await calls.log.ledger(ledgers.resource(name)).fetch_newest_entry()
         if claim is not None:
             call_ids.append(claim.call.call_id)
     return call_ids
@@ -58,10 +58,10 @@ async def newest_claimants(calls: Calls, resources: Iterable[str]) -> list[str]:
 async def why_blocked(calls: Calls, candidates: Iterable[str]) -> str:
     """Query the log, and describe the first candidate that is still unfinished. Raises ClusterError."""
     for call_id in candidates:
-        state = await calls.log.state(call_id)
-        if is_over(state) and calls.unfinished.is_tool_running(call_id):
+        state = await calls.log.fetch_state(call_id)
+        if is_settled(state) and calls.unfinished.is_tool_running(call_id):
             return f"{NOT_OVER}: the call {call_id} hangs, and blocks the object until its server answers or ends"
-        if is_over(state):
+        if is_settled(state):
             continue
         if isinstance(state, Escalated):
             resolve = f"`{command('resolve', call_id, '--keep')}` (`--done` if the call's effect is gone)"

@@ -3,8 +3,8 @@
 from functools import partial
 
 from epochfence.calls import Calls
-from epochfence.calls.finishing.deliveries import Deliveries
-from epochfence.calls.finishing.remote_attempt import end_dead_try
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.remote_attempt import release_dead_attempt
 from epochfence.clients import Permit
 from epochfence.clients.cluster_retries import retry
 from epochfence.compat.mcp_proxy.stored_state import ReleasedNotes
@@ -12,21 +12,21 @@ from epochfence.compat.mcp_proxy.untold_calls import import_open_call
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 
 
-async def end_lost_calls(calls: Calls, deliveries: Deliveries, notes: ReleasedNotes, read_body: ReadBody) -> None:
+async def end_lost_calls(calls: Calls, deliveries: DeliveryTracker, notes: ReleasedNotes, read_body: ReadBody) -> None:
     """Abort calls whose responses were lost with the previous daemon.
 
     Calls with `in_doubt = "finish"` are also added to `deliveries`, so that their clients are notified.
     """
     lost = {call.call_id: call for call in calls.unfinished if call.runner == calls.log.source and not call.given_up_ms}
     for call_id in {*lost, *notes.not_over} - calls.unfinished.runs.keys():
-        state = await retry(partial(calls.log.state, call_id))
+        state = await retry(partial(calls.log.fetch_state, call_id))
         # `Permit` means that the log still considers the call to be running.
         if not isinstance(state, Permit):
             continue
         call = lost.get(call_id)
         if call is not None and call.finishes:
             await deliveries.adopt(call_id)
-            await end_dead_try(calls.log, call.tool, state)
+            await release_dead_attempt(calls.log, call.tool, state)
         elif call is not None and call.tool.finishes and call.tool.undo is None:  # 0.4.0 has opened it
             await import_open_call(calls, deliveries, state, read_body)
         await calls.log.planner.give_up(state)

@@ -45,7 +45,7 @@ class UndoableCall(ProxiedCall):
 
     async def _ask_server(self, run: Run) -> ServerAnswer:
         """Start the deadline, send the request, and wait for the final response. Raises ServerGoneError."""
-        run.restart(self.tool.max_timeout_s or self.tool.timeout_s)
+        run.restart_timeout(self.tool.max_timeout_s or self.tool.timeout_s)
         self._tick(run, asyncio.get_running_loop().time(), PERSON_S)
         self._watch_log(run)
         token = self._listen_for_progress(run)
@@ -61,12 +61,12 @@ class UndoableCall(ProxiedCall):
 
     def _tick(self, run: Run, ticked_s: float, pause_left_s: float) -> None:
         """Periodically extend the deadline by the time that the server spent waiting for client or user input."""
-        if run.is_given_up:
+        if run.is_aborted:
             return
         loop = asyncio.get_running_loop()
         if self.session.asks_client or (self._task is not None and self._task.waits_for_input):
             paused_s = min(loop.time() - ticked_s, pause_left_s)
-            run.postpone(paused_s)
+            run.extend_deadline(paused_s)
             pause_left_s -= paused_s
         tick_s = min(self.tool.timeout_s / 4, _TICK_S)
         self._ticking = loop.call_later(tick_s, self._tick, run, loop.time(), pause_left_s)

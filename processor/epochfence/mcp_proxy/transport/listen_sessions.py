@@ -160,7 +160,7 @@ class _HttpSession:
         self.ready = asyncio.Event()
         self.why: str | None = None
         """Set once the session has failed to start or its server has exited."""
-        self.has_left = True
+        self.is_disconnected = True
         """Whether the client has closed its stream or has not completed the handshake."""
         self._link: Link | None = None
         self._greeting: Message = {}
@@ -242,7 +242,7 @@ class _HttpSession:
             if self.why is not None:
                 await refusal(200, TRANSPORT_ERROR, self.why, body.get("id"))(request.scope, request.receive, send)
             elif "method" in body and "id" in body:
-                self.has_left = body["method"] == "initialize"
+                self.is_disconnected = body["method"] == "initialize"
                 await self._answer(request, send, str(body["id"]), challenge)
             elif request.method == "GET" and "last-event-id" in request.headers:
                 await self._resume(request, send)
@@ -251,7 +251,7 @@ class _HttpSession:
                 # A GET returns only when its stream closes. Other messages show that the client is still there, except
                 # a cancellation, which clients also send while shutting down.
                 if body.get("method") != "notifications/cancelled":
-                    self.has_left = request.method == "GET"
+                    self.is_disconnected = request.method == "GET"
         finally:
             self._open_connections -= 1
             self._active_s = time.monotonic()
@@ -259,7 +259,7 @@ class _HttpSession:
 
     async def _tell_presence(self) -> None:
         """Notify the daemon when the client drops its last connection or reconnects."""
-        is_away = not self._open_connections and (self.has_left or bool(self._open))
+        is_away = not self._open_connections and (self.is_disconnected or bool(self._open))
         if is_away != self._is_away and self._link is not None:
             self._is_away = is_away
             await self._link.send(presence_notice(is_away=is_away))
@@ -320,7 +320,7 @@ class _HttpSession:
         async with self._reading(stream.name):
             await self._tell_of_stream(stream.name, [*self._answered, *self._open], is_open=True)
             await self.transport.handle_request({**request.scope, "headers": headers}, request.receive, send)
-        self.has_left = not stream.is_over
+        self.is_disconnected = not stream.is_over
 
     async def run(self) -> None:
         """Relay messages in both directions until either side closes."""
@@ -559,9 +559,11 @@ class Sessions:
             await asyncio.sleep(_SWEEP_S)
             ready = (session for session in self._sessions.values() if session.ready.is_set())
             newest_first = sorted(ready, key=lambda session: session.idle_s)
-            left = [session for session in newest_first if session.has_left and session.idle_s > _RECONNECT_S]
-            silent = [session for session in newest_first if not session.has_left and session.idle_s > LEFT_S]
-            too_old = [session for session in newest_first if session.idle_s > (LEFT_S if session.has_left else IDLE_S)]
+            left = [session for session in newest_first if session.is_disconnected and session.idle_s > _RECONNECT_S]
+            silent = [session for session in newest_first if not session.is_disconnected and session.idle_s > LEFT_S]
+            too_old = [
+                session for session in newest_first if session.idle_s > (LEFT_S if session.is_disconnected else IDLE_S)
+            ]
             for session in {*left[LEFT_KEPT:], *silent[IDLE_KEPT:], *too_old}:
                 await session.transport.terminate()
 

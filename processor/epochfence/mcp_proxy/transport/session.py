@@ -246,7 +246,7 @@ class Session:
         return self.is_alive and self._to_client is not None
 
     @property
-    def has_left(self) -> bool:
+    def is_disconnected(self) -> bool:
         """Whether the client has disconnected or appears to have. It may return in a new session."""
         return not self.has_client or self.presence.is_away
 

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import read
+from epochfence.calls.call_log import parse_json_object
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
@@ -101,7 +101,7 @@ async def _undo_again(probe: ProbeSession, call: ProbedCall, *, with_answer: boo
 
 def _expect_none(found: bytes | None) -> None:
     if found is not None:
-        answer = shortened(repr(read(found).get("returned")))
+        answer = shortened(repr(parse_json_object(found).get("returned")))
         raise CheckFailedError("lookup found a call that never reached the backend", "None", answer)
 
 
@@ -117,7 +117,9 @@ async def _look_up_after_call(probe: ProbeSession, call: ProbedCall) -> None:
                 # This lookup raises to signal "not found", which has already been reported.
                 return False
             raise
-        if found is not None and read(found).get("returned") != read(call.answer).get("returned"):
+        if found is not None and parse_json_object(found).get("returned") != parse_json_object(call.answer).get(
+            "returned"
+        ):
             probe.results.add_note(
                 "lookup returns another answer than the tool. The caller and the undo may get either"
             )

@@ -144,11 +144,13 @@ def patch_the_core(without: str | None) -> None:
         return True
 
     if without == "last undo":
-        assert callable(rules.due_times)
-        rules.due_times = lambda *_: {rules.Stage.LAST: 0}
+        assert callable(rules.schedule_stages)
+        rules.schedule_stages = lambda *_: {rules.UndoStage.FINAL: 0}
     if without == "holds":
-        hold = RollbackExecutor.hold
-        RollbackExecutor.hold = lambda executor, success, conversation, _: hold(executor, success, conversation, None)
+        hold = RollbackExecutor.acquire_hold
+        RollbackExecutor.acquire_hold = lambda executor, success, conversation, _: hold(
+            executor, success, conversation, None
+        )
     if without == "exclusive undo":
-        assert callable(UndoLease._write)
-        UndoLease._write = unrecorded
+        assert callable(UndoLease._compare_and_append)
+        UndoLease._compare_and_append = unrecorded

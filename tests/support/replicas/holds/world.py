@@ -98,10 +98,10 @@ class World:
         async with self.cluster.connect() as connection:
             asked = OperatorRollback(CallLog(connection, "operator", 30_000))
             if request.do == "undo":
-                await asked.choose_call(call_id)
+                await asked.select_call(call_id)
             else:
-                await asked.choose_conversation(request.what, call_id, None)
-            return {line.call_id: line.state for line in await asked.lines()}
+                await asked.select_conversation(request.what, call_id, None)
+            return {line.call_id: line.state for line in await asked.preview()}
 
 
 class Replica:
