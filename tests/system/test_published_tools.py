@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from epochfence.agents.tool_options import tool_of
+from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.testing import probe_blocking
 from tests.support.markdown import blocks, section
 from tests.support.processes.docstring_examples import example_in
@@ -88,7 +88,7 @@ def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):
     names = {"parcels": parcels}
     exec("\n".join(map(ast.unparse, filter(is_definition, ast.parse(program).body))), names)
 
-    tools = [value for value in names.values() if inspect.isfunction(value) and tool_of(value)]
+    tools = [value for value in names.values() if inspect.isfunction(value) and find_fenced_tool(value)]
     assert tools
     for tool in tools:
         arguments = {name: VALUES[one.annotation] for name, one in inspect.signature(tool).parameters.items()}

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from epochfence.agents.values.stored_errors import rebuilt_error, stored_error
+from epochfence.agents.values.stored_errors import deserialize_error, serialize_error
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.tool_errors import declaration
 from epochfence.clients.tool_errors.authorship import is_authors_class
@@ -81,8 +81,8 @@ def read(expression, error):
 
 
 def replayed(error, declared=is_refusal, *, hidden=TOKEN, **options):
-    payload = as_bytes(stored_error(error, (declared,), **options))
-    again = rebuilt_error(json.loads(payload), (declared,))
+    payload = as_bytes(serialize_error(error, (declared,), **options))
+    again = deserialize_error(json.loads(payload), (declared,))
     assert isinstance(again, type(error))
     assert hidden not in f"{payload} {again} {again!r} {vars(again)}"
     return again
@@ -99,7 +99,7 @@ def test_the_class_the_status_and_the_fields_stay_but_no_credential(refused, sdk
 @each_library
 def test_the_status_stays_where_no_text_may(refused, sdk, status, fields):
     error = refused(sdk)
-    assert read(status, replayed(error, hidden="too_late", has_messages=False)) == 400
+    assert read(status, replayed(error, hidden="too_late", logs_messages=False)) == 400
     withhold_message(error, only_clients=True)
     assert read(status, replayed(error, hidden="the date")) == read(status, replayed(error)) == 400
     withhold_message(error)
@@ -122,8 +122,8 @@ def test_the_classes_that_boto3_creates_for_each_session(serve, refused):
     url = serve(answer(400, {"__type": "ResourceNotFoundException"}))
     errors = [raised_by(dynamodb(url).list_tables) for _ in range(2)]
     assert all(replayed(error).operation_name == "ListTables" for error in errors)
-    not_created = stored_error(errors[0], (is_refusal,)) | {"class": "NotCreatedYet"}
-    assert type(rebuilt_error(not_created, (is_refusal,))).__name__ == "ClientError"
+    not_created = serialize_error(errors[0], (is_refusal,)) | {"class": "NotCreatedYet"}
+    assert type(deserialize_error(not_created, (is_refusal,))).__name__ == "ClientError"
 
 
 def test_both_clients_of_grpc():
@@ -155,8 +155,8 @@ def test_version_0_5_0_and_this_one_read_each_others_errors(refused, tmp_path, m
         error = refused(sdk)
         declared = (type(error),)
         old = json.loads(as_bytes(released["stored_error"](error, declared)))
-        new = json.loads(as_bytes(stored_error(error, declared)))
-        assert isinstance(rebuilt_error(old, declared), declared), name
+        new = json.loads(as_bytes(serialize_error(error, declared)))
+        assert isinstance(deserialize_error(old, declared), declared), name
         of_old, of_new = (released["rebuilt_error"](stored, declared) for stored in (old, new))
         assert type(of_new) is type(of_old), name
         assert dir(of_new) == dir(of_old), name

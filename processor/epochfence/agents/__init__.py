@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from epochfence.calls.exclusive_runs import SupersededError
     from epochfence.calls.monitoring.monitor import Health
 else:
-    _NAMES = {
+    _EXPORTS_BY_MODULE = {
         "fence": "Fence Health",
         "identity.changed_tools": "ToolChangedError",
         "history.model_messages": "FenceAwayError KeyConflictWarning NotDone RepeatedCallWarning",
@@ -35,7 +35,7 @@ else:
         "decorator": "CallIdentity FencedTool Undo fenced is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
     }
-    __getattr__, __dir__ = import_when_used(__name__, _NAMES)
+    __getattr__, __dir__ = import_when_used(__name__, _EXPORTS_BY_MODULE)
 
 __all__ = [
     "AnswerNotStoredError",

@@ -13,12 +13,12 @@ from datetime import datetime
 from os import PathLike
 from typing import Any, NamedTuple
 
-from epochfence.agents.fence import declared_tools
-from epochfence.agents.identity.call_identity import ids_of_key
+from epochfence.agents.fence import collect_tools
+from epochfence.agents.identity.call_identity import list_key_call_ids
 from epochfence.agents.tool_options import FencedTool
-from epochfence.agents.values.arguments import Given
-from epochfence.agents.values.stored_arguments import ASKED, StoredArguments
-from epochfence.agents.values.undo_arguments import Misfit, MisfitConsequence, recover
+from epochfence.agents.values.arguments import CallArguments
+from epochfence.agents.values.stored_arguments import MODEL_ARGUMENTS_KEY, StoredArguments
+from epochfence.agents.values.undo_arguments import ArgumentMismatch, MismatchConsequence, recover_arguments
 from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
 from epochfence.call_view import CallView, State
 from epochfence.calls.call_log import parse_json_object
@@ -36,8 +36,8 @@ from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings, load_settings
 from epochfence.text.printable import printable
 
-_STOPS_AN_UNDO = (MisfitConsequence.STOPS, MisfitConsequence.STOPS_IF_READ)
-_NO_CALLS = "The log has no call of this agent, so nothing was checked. Is it the log that the agent uses?"
+_BLOCKS_UNDO = (MismatchConsequence.ESCALATES, MismatchConsequence.ESCALATES_IF_READ)
+_NO_CALLS_MESSAGE = "The log has no call of this agent, so nothing was checked. Is it the log that the agent uses?"
 
 
 class ToolFinding(NamedTuple):
@@ -71,7 +71,7 @@ class ToolCheck:
 
     def __str__(self) -> str:
         if self.log_is_empty:
-            return _NO_CALLS
+            return _NO_CALLS_MESSAGE
         calls = "1 stored call" if self.calls == 1 else f"{self.calls:,} stored calls"
         lines = [f"{calls} may still be undone."]
         lines += [f"problem: {finding}" for finding in self.problems]
@@ -84,11 +84,11 @@ class _StoredCall:
     ref: CallRef
     tool: str
     runner: str | None
-    misfits: list[Misfit]
+    mismatches: list[ArgumentMismatch]
     view: CallView
 
     @property
-    def has_effect(self) -> bool:
+    def may_have_effect(self) -> bool:
         return self.view.state not in (State.FAILED, State.UNDONE)
 
 
@@ -128,22 +128,26 @@ def check_tools(
             released("kim", "admin")
         assert "'level'" in check_tools([grant]).problems[0].why
     """
-    agent = "" if name is None else f"{name}/"
-    by_name = {agent + known: tool for tool in declared_tools(tools)[0].values() for known in (tool.name, *tool.was)}
-    archive = _opened(log, connection)
-    within = TimeRange(None if since is None else int(since.timestamp() * 1000))
-    of_all_agents = _read_calls(_decisions(archive, within), by_name)
-    of_agent = [call for call in of_all_agents if call.runner == (name or "agent")]
-    if not of_agent:
-        _refuse_another_name(of_all_agents, {known.removeprefix(agent) for known in by_name})
-        warnings.warn(_NO_CALLS, stacklevel=2)
+    agent_prefix = "" if name is None else f"{name}/"
+    tools_by_name = {
+        agent_prefix + tool_name: tool
+        for tool in collect_tools(tools)[0].values()
+        for tool_name in (tool.name, *tool.was)
+    }
+    source_log = _open_log(log, connection)
+    time_range = TimeRange(None if since is None else int(since.timestamp() * 1000))
+    all_calls = _read_calls(_iter_decisions(source_log, time_range), tools_by_name)
+    agent_calls = [call for call in all_calls if call.runner == (name or "agent")]
+    if not agent_calls:
+        _reject_wrong_agent_name(all_calls, {tool_name.removeprefix(agent_prefix) for tool_name in tools_by_name})
+        warnings.warn(_NO_CALLS_MESSAGE, stacklevel=2)
         return ToolCheck(log_is_empty=True)
-    calls = [call for call in of_agent if call.has_effect]
-    _check_old_states(calls, by_name, _decisions(archive, within))
-    return _summary(calls)
+    calls = [call for call in agent_calls if call.may_have_effect]
+    _check_before_values(calls, tools_by_name, _iter_decisions(source_log, time_range))
+    return _build_report(calls)
 
 
-def _opened(log: Archive | None, connection: Settings | str | None) -> Archive:
+def _open_log(log: Archive | None, connection: Settings | str | None) -> Archive:
     if isinstance(log, str | PathLike):
         raise UsageError("log is an address or a path: write connection=ADDRESS, or open_export(FOLDER)")
     if log is not None and connection is not None:
@@ -157,7 +161,7 @@ def _opened(log: Archive | None, connection: Settings | str | None) -> Archive:
     return open_cluster(load_settings(bootstrap_servers=connection))
 
 
-def _refuse_another_name(calls: list[_StoredCall], tool_names: set[str]) -> None:
+def _reject_wrong_agent_name(calls: list[_StoredCall], tool_names: set[str]) -> None:
     for call in calls:
         agent, _, tool = call.tool.rpartition("/")
         if tool in tool_names:
@@ -167,22 +171,22 @@ def _refuse_another_name(calls: list[_StoredCall], tool_names: set[str]) -> None
             )
 
 
-def _summary(calls: list[_StoredCall]) -> ToolCheck:
-    call_ids: dict[tuple[str, Misfit], list[str]] = defaultdict(list)
+def _build_report(calls: list[_StoredCall]) -> ToolCheck:
+    call_ids: dict[tuple[str, ArgumentMismatch], list[str]] = defaultdict(list)
     for call in calls:
-        for misfit in call.misfits:
-            call_ids[call.tool, misfit].append(call.ref.call_id)
-    check = ToolCheck(len(calls))
-    for (tool, misfit), some in call_ids.items():
-        findings = check.problems if misfit.reach in _STOPS_AN_UNDO else check.cautions
-        findings.append(ToolFinding(tool, misfit.why, misfit.reach.value, some))
-    return check
+        for mismatch in call.mismatches:
+            call_ids[call.tool, mismatch].append(call.ref.call_id)
+    report = ToolCheck(len(calls))
+    for (tool, mismatch), affected_ids in call_ids.items():
+        findings = report.problems if mismatch.consequence in _BLOCKS_UNDO else report.cautions
+        findings.append(ToolFinding(tool, mismatch.reason, mismatch.consequence.value, affected_ids))
+    return report
 
 
-def _decisions(archive: Archive, within: TimeRange) -> Iterator[Decision]:
-    for partition in archive.partitions:
-        for decided in read_decisions(archive, partition, within):
-            yield decided.decision
+def _iter_decisions(source_log: Archive, time_range: TimeRange) -> Iterator[Decision]:
+    for partition in source_log.partitions:
+        for logged in read_decisions(source_log, partition, time_range):
+            yield logged.decision
 
 
 def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) -> list[_StoredCall]:
@@ -197,8 +201,8 @@ def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) 
             continue
         if decision.verdict is Verdict.OPEN and dispatch is not None and block_of(call_id, dispatch.tool) is None:
             ref = CallRef(call_id, dispatch.incarnation)
-            misfits = _misfits(tools.get(dispatch.tool), call_id, dispatch)
-            calls[call_id] = _StoredCall(ref, dispatch.tool, dispatch.runner, misfits, CallView(call_id))
+            mismatches = _find_mismatches(tools.get(dispatch.tool), call_id, dispatch)
+            calls[call_id] = _StoredCall(ref, dispatch.tool, dispatch.runner, mismatches, CallView(call_id))
         if call_id in calls:
             calls[call_id].view.take(decision)
     for call_id, call in calls.items():
@@ -208,25 +212,27 @@ def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) 
     return list(calls.values())
 
 
-def _misfits(tool: FencedTool | None, call_id: str, dispatch: Dispatch) -> list[Misfit]:
+def _find_mismatches(tool: FencedTool | None, call_id: str, dispatch: Dispatch) -> list[ArgumentMismatch]:
     if tool is None:
-        return [Misfit(MisfitConsequence.STOPS, "no tool has this name, or has it in was=")]
-    stored = StoredArguments.of(dispatch.arguments)
-    values, of_values = recover(tool.parameters, stored)
-    misfits: list[Misfit] = []
+        return [ArgumentMismatch(MismatchConsequence.ESCALATES, "no tool has this name, or has it in was=")]
+    stored = StoredArguments.parse(dispatch.arguments)
+    values, mismatch_by_parameter = recover_arguments(tool.parameters, stored)
+    mismatches: list[ArgumentMismatch] = []
     if tool.undo is not None or tool.lookup is not None:
-        misfits += of_values.values()
-    are_values_known = not stored.digests.keys() - {ASKED} and all(
-        misfit.reach not in _STOPS_AN_UNDO for misfit in of_values.values()
+        mismatches += mismatch_by_parameter.values()
+    are_values_known = not stored.digests.keys() - {MODEL_ARGUMENTS_KEY} and all(
+        mismatch.consequence not in _BLOCKS_UNDO for mismatch in mismatch_by_parameter.values()
     )
-    if are_values_known and _has_another_key(tool, values, call_id, dispatch.tool):
-        misfits.append(
-            Misfit(MisfitConsequence.RUNS_AGAIN, "key= is new, has been removed, or gives another key for these values")
+    if are_values_known and _has_key_changed(tool, values, call_id, dispatch.tool):
+        mismatches.append(
+            ArgumentMismatch(
+                MismatchConsequence.RUNS_AGAIN, "key= is new, has been removed, or gives another key for these values"
+            )
         )
-    return misfits
+    return mismatches
 
 
-def _has_another_key(tool: FencedTool, values: dict[str, Any], call_id: str, stored_name: str) -> bool:
+def _has_key_changed(tool: FencedTool, values: dict[str, Any], call_id: str, stored_name: str) -> bool:
     """Return whether the current `key` would map these arguments to a different call_id.
 
     Returns False if the call_id does not reveal its key, as with a later run of a key or a very long id.
@@ -238,28 +244,30 @@ def _has_another_key(tool: FencedTool, values: dict[str, Any], call_id: str, sto
     if not had_key:
         return call_id.startswith("step/")
     try:
-        return call_id not in ids_of_key(Given(tool, values, stored_name), tool.key, [], None)
+        return call_id not in list_key_call_ids(CallArguments(tool, values, stored_name), tool.key, [], None)
     except UsageError:  # the key needs a value that the log does not have
         return False
 
 
-def _check_old_states(calls: list[_StoredCall], tools: Mapping[str, FencedTool], decisions: Iterable[Decision]) -> None:
+def _check_before_values(
+    calls: list[_StoredCall], tools: Mapping[str, FencedTool], decisions: Iterable[Decision]
+) -> None:
     """Add a mismatch to each call whose stored `before` value can no longer be deserialized.
 
     Those values are stored in per-call ledgers (append-only lists in the log), so this needs a second pass.
     """
-    with_old_state = [call for call in calls if call.tool in tools and tools[call.tool].before is not None]
-    by_ledger = {PREFIX + name_in_log(ledgers.start(call.ref).name): call for call in with_old_state}
-    if not by_ledger:
+    calls_with_before = [call for call in calls if call.tool in tools and tools[call.tool].before is not None]
+    call_by_ledger = {PREFIX + name_in_log(ledgers.start(call.ref).name): call for call in calls_with_before}
+    if not call_by_ledger:
         return
     for decision in decisions:
-        call = by_ledger.get(decision.call_id)
-        answer = None
+        call = call_by_ledger.get(decision.call_id)
+        response = None
         if call is not None:
-            answer = ledger_answer(decision)
-        if call is None or answer is None or answer.body is None:
+            response = ledger_answer(decision)
+        if call is None or response is None or response.body is None:
             continue
         try:
-            tools[call.tool].old_state(ledgers.StartEntry.from_fields(parse_json_object(answer.body)).before)
-        except PersonNeeded as refusal:
-            call.misfits.append(Misfit(MisfitConsequence.STOPS, refusal.reason))
+            tools[call.tool].old_state(ledgers.StartEntry.from_fields(parse_json_object(response.body)).before)
+        except PersonNeeded as error:
+            call.mismatches.append(ArgumentMismatch(MismatchConsequence.ESCALATES, error.reason))

@@ -18,29 +18,29 @@ from epochfence.calls import Ended, RunningCall
 from epochfence.clients.function_runner import OfLoop
 
 
-def call_wrapper(call: FencedCall, body: Callable[[RunningCall], Any], loop: asyncio.AbstractEventLoop) -> Any:
+def call_wrapper(call: FencedCall, body: Callable[[RunningCall], Any], caller_loop: asyncio.AbstractEventLoop) -> Any:
     """Return the tool's result, or a coroutine for it if the wrapper returned an awaitable. Raises NotDone."""
-    passed_on = Future[None]()
+    coroutine_returned = Future[None]()
 
-    def body_for_loop(running: RunningCall) -> Any:
-        work = body(running)
-        if not inspect.isawaitable(work):
-            return work
+    def detect_coroutine(running_call: RunningCall) -> Any:
+        result = body(running_call)
+        if not inspect.isawaitable(result):
+            return result
         call.tool.returns_awaitable = True
         # On a retry, the future is already resolved.
         with suppress(InvalidStateError):
-            passed_on.set_result(None)
-        return OfLoop(lambda _: work, loop)(None)
+            coroutine_returned.set_result(None)
+        return OfLoop(lambda _: result, caller_loop)(None)
 
-    ending = call.start_in_fences_loop(body_for_loop)
-    either: list[Future[Any]] = [ending, passed_on]
-    wait(either, return_when=FIRST_COMPLETED)
-    return _answer(call, ending) if passed_on.done() else call.plain_answer(ending.result())
+    call_future = call.submit(detect_coroutine)
+    futures: list[Future[Any]] = [call_future, coroutine_returned]
+    wait(futures, return_when=FIRST_COMPLETED)
+    return _await_result(call, call_future) if coroutine_returned.done() else call.get_sync_result(call_future.result())
 
 
-async def _answer(call: FencedCall, ending: "Future[Ended]") -> Any:
+async def _await_result(call: FencedCall, call_future: "Future[Ended]") -> Any:
     try:
-        return call.answer(await asyncio.wrap_future(ending))
+        return call.get_result(await asyncio.wrap_future(call_future))
     except NotDone as error:
         not_done = error
-    raise call.for_caller(not_done)
+    raise call.to_caller_error(not_done)

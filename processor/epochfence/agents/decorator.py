@@ -11,18 +11,18 @@ from functools import partial
 from typing import Any, TypeVar, overload
 
 from epochfence.agents import framework_tools
-from epochfence.agents.history.recorded_answer import RECORDED, Recorded
-from epochfence.agents.identity.key_option import KeyOption, check_against_parameters, key_function
-from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, current, this_call
+from epochfence.agents.history.recorded_answer import RECORDED_RESULT, RecordedResult
+from epochfence.agents.identity.key_option import KeyOption, to_key_function, validate_key_option
+from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, get_current_site, this_call
 from epochfence.agents.tool_options import (
-    NOT_SAID,
+    FENCE_OVERRIDES,
     OPEN_FENCES,
-    STAND_INS,
+    UNSET,
+    ArgumentsCallback,
     FencedTool,
     FenceInterface,
-    OfArguments,
     Undo,
-    tool_of,
+    find_fenced_tool,
 )
 from epochfence.agents.undo_signature import check_callback
 from epochfence.calls.tools import SETTLE_MS, InDoubt, validate_in_doubt
@@ -36,7 +36,7 @@ from epochfence.logger import Log
 from epochfence.system.annotations import signature_of, wraps
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
-__all__ += ["is_refusal", "this_call", "tool_of"]
+__all__ += ["find_fenced_tool", "is_refusal", "this_call"]
 
 log = Log()
 
@@ -64,12 +64,12 @@ def fenced(
     no_effect: NoEffectOption = (),
     idempotent: bool = False,
     settle: float = 10,
-    resource: OfArguments | None = None,
-    before: OfArguments | None = None,
+    resource: ArgumentsCallback | None = None,
+    before: ArgumentsCallback | None = None,
     lookup: Callable[[Undo], object] | None = None,
     max_timeout: float | None = None,
     refused: Callable[[Any], object] | None = None,
-    labels: OfArguments | None = None,
+    labels: ArgumentsCallback | None = None,
     unlogged: str | Iterable[str] = (),
     name: str | None = None,
     was: str | Iterable[str] = (),
@@ -82,18 +82,18 @@ def fenced(
     function: Any = None,
     /,
     *,
-    undo: Callable[[Undo], object] | None = NOT_SAID,
+    undo: Callable[[Undo], object] | None = UNSET,
     timeout: float = 30,
     key: KeyOption | None = None,
     no_effect: NoEffectOption = (),
     idempotent: bool = False,
     settle: float = _DEFAULT_SETTLE,
-    resource: OfArguments | None = None,
-    before: OfArguments | None = None,
+    resource: ArgumentsCallback | None = None,
+    before: ArgumentsCallback | None = None,
     lookup: Callable[[Undo], object] | None = None,
     max_timeout: float | None = None,
     refused: Callable[[Any], object] | None = None,
-    labels: OfArguments | None = None,
+    labels: ArgumentsCallback | None = None,
     unlogged: str | Iterable[str] = (),
     name: str | None = None,
     was: str | Iterable[str] = (),
@@ -136,30 +136,30 @@ def fenced(
             charge(4711, 1200)  # the same key, so the tool does not run again
         assert list(charges.values()) == [1200]
     """
-    key_of = key_function(key)
-    functions = {"key": key_of, "resource": resource, "before": before, "refused": refused, "labels": labels}
-    _refuse_unfit(undo, lookup, functions, name)
-    timeout_ms = _ms("timeout", timeout)
-    settle_ms = _ms("settle", settle)
-    max_timeout_ms = None if max_timeout is None else _ms("max_timeout", max_timeout)
+    key_callback = to_key_function(key)
+    callbacks = {"key": key_callback, "resource": resource, "before": before, "refused": refused, "labels": labels}
+    _validate_callbacks(undo, lookup, callbacks, name)
+    timeout_ms = _to_ms("timeout", timeout)
+    settle_ms = _to_ms("settle", settle)
+    max_timeout_ms = None if max_timeout is None else _to_ms("max_timeout", max_timeout)
     note_declaring_package()
-    declared = error_tests(no_effect)
-    hidden = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
-    earlier_names = _earlier_names(was)
+    error_matchers = error_tests(no_effect)
+    unlogged_names = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
+    former_names = _parse_former_names(was)
     validate_in_doubt(in_doubt)
     if max_attempts is not None and (type(max_attempts) is not int or max_attempts < 1):
         raise UsageError(f"max_attempts is {max_attempts!r:.40}: it must be a whole number from 1, or None")
     if in_doubt == "finish":
-        _refuse_unfit_for_finishing(undo, timeout, max_timeout)
-        _refuse_options_that_double_effects(idempotent, declared)
+        _validate_finish_options(undo, timeout, max_timeout)
+        _validate_retry_safety(idempotent, error_matchers)
 
-    def fence(given: Any) -> Any:
+    def decorate(target: Any) -> Any:
         tool = FencedTool(
-            given,
+            target,
             undo=undo,
             timeout_ms=timeout_ms,
-            key=key_of,
-            no_effect=declared,
+            key=key_callback,
+            no_effect=error_matchers,
             idempotent=idempotent,
             settle_ms=settle_ms,
             has_settle=settle is not _DEFAULT_SETTLE,
@@ -170,22 +170,22 @@ def fenced(
             lookup=lookup,
             refused=refused,
             labels=labels,
-            unlogged=hidden,
+            unlogged=unlogged_names,
             given_name=name,
-            was=earlier_names,
+            was=former_names,
             in_doubt=in_doubt,
         )
-        fenced_tool = _behind_the_fence(tool)
+        fenced_tool = _wrap_tool(tool)
         if in_doubt == "finish" and lookup is not None and not idempotent and not tool.has_settle:
-            _warn_of_default_settle(name or getattr(given, "name", None) or getattr(given, "__name__", ""))
+            _warn_default_settle(name or getattr(target, "name", None) or getattr(target, "__name__", ""))
         return fenced_tool
 
     if function is None:
-        return fence
-    return fence(function)
+        return decorate
+    return decorate(function)
 
 
-def _warn_of_default_settle(tool: object) -> None:
+def _warn_default_settle(tool: object) -> None:
     log.warning(
         "this tool is sent again if its lookup finds nothing, so a search that lags longer than the default settle "
         "doubles its effect",
@@ -194,20 +194,22 @@ def _warn_of_default_settle(tool: object) -> None:
     )
 
 
-def _refuse_options_that_double_effects(idempotent: object, no_effect: tuple[object, ...]) -> None:
+def _validate_retry_safety(idempotent: object, no_effect: tuple[object, ...]) -> None:
     """Be strict, because `in_doubt="finish"` retries based on these options and a mistake would duplicate effects."""
     if not isinstance(idempotent, bool):
         raise UsageError(f"idempotent is {idempotent!r:.40}: write idempotent=True or idempotent=False")
     for error in no_effect:
-        if isinstance(error, type) and any(issubclass(lost, error) for lost in (TimeoutError, ConnectionResetError)):
+        if isinstance(error, type) and any(
+            issubclass(ambiguous, error) for ambiguous in (TimeoutError, ConnectionResetError)
+        ):
             raise UsageError(
                 f"no_effect={error.__name__} includes a timeout or a broken connection, after which the effect may be "
                 "there: name only the backend's refusals, or write no_effect=is_refusal"
             )
 
 
-def _refuse_unfit_for_finishing(undo: object, timeout: float, max_timeout: float | None) -> None:
-    if undo is NOT_SAID:
+def _validate_finish_options(undo: object, timeout: float, max_timeout: float | None) -> None:
+    if undo is UNSET:
         raise UsageError(
             'in_doubt="finish" also needs undo=: it is for a rollback, and for a doubt that nothing can end. Write '
             "undo=None if nothing can undo the tool"
@@ -219,97 +221,97 @@ def _refuse_unfit_for_finishing(undo: object, timeout: float, max_timeout: float
         )
 
 
-def _earlier_names(was: Any) -> tuple[str, ...]:
+def _parse_former_names(was: Any) -> tuple[str, ...]:
     names: tuple[Any, ...] = tuple(was) if isinstance(was, Iterable) and not isinstance(was, str) else (was,)
     if not all(isinstance(name, str) and name for name in names):
         raise UsageError(f"was is {was!r:.60}: it must be the earlier name of the tool, or a list of such names")
     return names
 
 
-def _ms(option: str, seconds: float) -> int:
+def _to_ms(option: str, seconds: float) -> int:
     must_be(int, float, **{option: seconds})
     if not math.isfinite(seconds) or seconds < 0:
         raise UsageError(f"{option} is {seconds}: it must be a number of seconds from 0")
     return int(seconds * 1000)
 
 
-def _refuse_unfit(undo: Any, lookup: Any, of_arguments: dict[str, Any], name: str | None) -> None:
+def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name: str | None) -> None:
     if name is not None:
         must_be(str, name=name)
-    if of_arguments["before"] is not None and of_arguments["resource"] is None:
+    if callbacks["before"] is not None and callbacks["resource"] is None:
         raise UsageError("before= needs resource=: another call could change the state before this one starts")
-    for option, function in ({"undo": None if undo is NOT_SAID else undo, "lookup": lookup} | of_arguments).items():
+    for option, function in ({"undo": None if undo is UNSET else undo, "lookup": lookup} | callbacks).items():
         if function is None:
             continue
         must_be_function(function, option)
-        called = function.func if isinstance(function, partial) else function
-        called = inspect.unwrap(called if inspect.isroutine(called) else type(called).__call__)
-        if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
+        unwrapped = function.func if isinstance(function, partial) else function
+        unwrapped = inspect.unwrap(unwrapped if inspect.isroutine(unwrapped) else type(unwrapped).__call__)
+        if inspect.isgeneratorfunction(unwrapped) or inspect.isasyncgenfunction(unwrapped):
             raise UsageError(f"{option} is a generator function, so a call of it would run nothing: remove its yield")
-        if option in ("key", "refused", "labels") and inspect.iscoroutinefunction(called):
+        if option in ("key", "refused", "labels") and inspect.iscoroutinefunction(unwrapped):
             raise UsageError(f"{option} must be a plain function, not `async def`")
         try:
             signature_of(function).bind(None)
         except ValueError:  # some functions in C have no signature
             continue
         except TypeError as error:
-            given = {
+            argument_by_option = {
                 "undo": "an epochfence.agents.Undo",
                 "lookup": "an epochfence.agents.Undo",
                 "refused": "the answer",
             }
-            what = given.get(option, "a dict of the tool's arguments")
+            expected = argument_by_option.get(option, "a dict of the tool's arguments")
             fix = ""
             if option in ("undo", "lookup"):
                 fix = f". Write {option}=lambda undo: function(…), with values from undo.args and undo.uuid"
-            raise UsageError(f"{option} is called with one argument, {what}: {error}{fix}") from None
+            raise UsageError(f"{option} is called with one argument, {expected}: {error}{fix}") from None
 
 
-def _behind_the_fence(tool: FencedTool) -> Any:
+def _wrap_tool(tool: FencedTool) -> Any:
     if framework_tools.is_tool_object(tool.function):
-        return framework_tools.fenced_copy(tool.function, framework_tools.FenceOptions(tool, _behind_the_fence))
+        return framework_tools.make_fenced_copy(tool.function, framework_tools.WrapOptions(tool, _wrap_tool))
     function = tool.function
-    if framework_tools.has_many_tools(function):
+    if framework_tools.is_tool_collection(function):
         raise UsageError(f"a {type(function).__name__} has many tools: load them, and fence each that has an effect")
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")
-    unknown = [name for name in tool.unlogged if not tool.parameters.takes(name)]
+    unknown = [name for name in tool.unlogged if not tool.parameters.accepts(name)]
     if unknown:
         raise UsageError(f"unlogged names {min(unknown)!r}, and {function.__name__} has no such parameter")
-    check_against_parameters(tool)
+    validate_key_option(tool)
     check_callback(tool, "undo", tool.undo)
     check_callback(tool, "lookup", tool.lookup)
     # PENDING_EXECUTION is set by the legacy `Fence.run`, which has already opened the call.
     if inspect.iscoroutinefunction(function):
 
         @wraps(function)
-        async def call(*args: Any, **named: Any) -> Any:
-            run = PENDING_EXECUTION.get()
-            if run is None or run.tool is not tool:
-                return await _fence_of(tool).call_function(tool, args, named)
-            with run.started():
-                return run.keep(await run_to_end(function(*args, **named)))
+        async def wrapper(*args: Any, **kwargs: Any) -> Any:
+            execution = PENDING_EXECUTION.get()
+            if execution is None or execution.tool is not tool:
+                return await _find_fence(tool).call_function(tool, args, kwargs)
+            with execution.started():
+                return execution.keep(await run_to_end(function(*args, **kwargs)))
     else:
 
         @wraps(function)
-        def call(*args: Any, **named: Any) -> Any:
-            run = PENDING_EXECUTION.get()
-            if run is None or run.tool is not tool:
-                return _fence_of(tool).call_plain_function(tool, args, named)
-            with run.started():
-                return run.keep(function(*args, **named))
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            execution = PENDING_EXECUTION.get()
+            if execution is None or execution.tool is not tool:
+                return _find_fence(tool).call_plain_function(tool, args, kwargs)
+            with execution.started():
+                return execution.keep(function(*args, **kwargs))
 
-    call.__fenced__ = tool  # type: ignore[attr-defined]
-    return call
+    wrapper.__fenced__ = tool  # type: ignore[attr-defined]
+    return wrapper
 
 
-def _fence_of(tool: FencedTool) -> FenceInterface | Recorded:
+def _find_fence(tool: FencedTool) -> FenceInterface | RecordedResult:
     """Return the call's handler: a result being replayed, the enclosing fence, a test override or the newest fence."""
-    if (recorded := RECORDED.get()) is not None and recorded.has(tool):
+    if (recorded := RECORDED_RESULT.get()) is not None and recorded.has(tool):
         return recorded
-    site = current()
-    of_place = () if site is None else (site.fence,)
-    for fence in (*of_place, *reversed(STAND_INS), *reversed(tool.fences), *reversed(OPEN_FENCES)):
+    site = get_current_site()
+    enclosing_fences = () if site is None else (site.fence,)
+    for fence in (*enclosing_fences, *reversed(FENCE_OVERRIDES), *reversed(tool.fences), *reversed(OPEN_FENCES)):
         if fence.has(tool):
             return fence
     raise UsageError(

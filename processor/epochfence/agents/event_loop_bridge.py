@@ -24,63 +24,65 @@ Value = TypeVar("Value")
 
 
 @dataclass(frozen=True)
-class CoreHandle:
+class RuntimeBridge:
     """A fence's runtime, the event loop that owns it, and the state shared by the fence's calls."""
 
-    calls: Calls
-    home: Home
-    calls_outside: dict[object, Counter[str]] = field(default_factory=dict)
+    runtime: Calls
+    owner: Home
+    unscoped_calls: dict[object, Counter[str]] = field(default_factory=dict)
     """Per open transaction, how often each tool has been called outside any step, tool or transaction."""
-    callers_of_keys: Counter[str] = field(default_factory=Counter)
-    steps: StepOutcomes = field(default_factory=StepOutcomes)
+    waiters_by_key: Counter[str] = field(default_factory=Counter)
+    step_outcomes: StepOutcomes = field(default_factory=StepOutcomes)
     show_errors: bool = True
 
-    def soon(self, function: Callable[[], object]) -> None:
+    def call_soon(self, function: Callable[[], object]) -> None:
         """Run `function` on the fence's event loop, ahead of any work submitted later."""
-        if running_loop() is self.home.loop:
+        if running_loop() is self.owner.loop:
             function()
             return
         with suppress(RuntimeError):  # the loop is closed
-            self.home.loop.call_soon_threadsafe(function)
+            self.owner.loop.call_soon_threadsafe(function)
 
-    def require_this_process(self) -> None:
+    def require_same_process(self) -> None:
         """Raise MisplacedError in a forked child."""
-        if not self.home.is_this_process:
+        if not self.owner.is_this_process:
             raise MisplacedError(
                 "this fence was opened before the process was forked, and its event loop is not here: open a fence in "
                 "each process, after the fork"
             )
 
-    async def do(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
+    async def run(self, make_coroutine: Callable[[], Coroutine[Any, Any, Value]], operation: str) -> Value:
         """Run a coroutine on the fence's event loop and await it. `operation` is used in error messages."""
-        self.require_this_process()
+        self.require_same_process()
         try:
-            return await self.home.do(work())
+            return await self.owner.do(make_coroutine())
         except (ClusterError, ConnectionClosedError) as error:
-            raise _report_away(name, error) from error
+            raise _record_unavailable(operation, error) from error
         except SupersededError as error:
-            call_sites.note_fatal(error)
+            call_sites.record_fatal_error(error)
             raise
 
-    def wait_for(self, work: Callable[[], Coroutine[Any, Any, Value]], name: str) -> Value:
+    def run_blocking(self, make_coroutine: Callable[[], Coroutine[Any, Any, Value]], operation: str) -> Value:
         """Blocking version of `run`. Raises MisplacedError on the fence's own loop, where it would deadlock."""
-        self.require_this_process()
-        if running_loop() is self.home.loop:
+        self.require_same_process()
+        if running_loop() is self.owner.loop:
             raise MisplacedError(
-                f"{name} is a plain function, and was called in the event loop of its fence, which would wait for "
+                f"{operation} is a plain function, and was called in the event loop of its fence, which would wait for "
                 "itself: make it `async def`, or call it in a thread"
             )
-        coroutine = work()
+        coroutine = make_coroutine()
         try:
-            return wait_for_coroutine(coroutine, self.home.loop, closed_error=ConnectionClosedError)
+            return wait_for_coroutine(coroutine, self.owner.loop, closed_error=ConnectionClosedError)
         except (ClusterError, ConnectionClosedError) as error:
-            raise _report_away(name, error) from error
+            raise _record_unavailable(operation, error) from error
         except SupersededError as error:
-            call_sites.note_fatal(error)
+            call_sites.record_fatal_error(error)
             raise
 
 
-def _report_away(name: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
-    away = FenceAwayError(f"{name}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}")
-    call_sites.note_fatal(away)
-    return away
+def _record_unavailable(operation: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
+    unavailable = FenceAwayError(
+        f"{operation}: {'the fence is closed' if isinstance(error, ConnectionClosedError) else error}"
+    )
+    call_sites.record_fatal_error(unavailable)
+    return unavailable

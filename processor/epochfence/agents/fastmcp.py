@@ -43,9 +43,9 @@ with extra("fastmcp"):
     from fastmcp import Context, __version__
 
     from epochfence.agents.mcp import McpToolRequest
-    from epochfence.agents.mcp_versions import IS_VERSION_1, InputRequiredResult, require, sender_of
+    from epochfence.agents.mcp_versions import IS_VERSION_1, InputRequiredResult, get_meta_and_handle, require_version
 
-    require("fastmcp", __version__, lowest=(3, 4))
+    require_version("fastmcp", __version__, minimum=(3, 4))
 
     from fastmcp.exceptions import ToolError
     from fastmcp.server.middleware import CallNext, Middleware, MiddlewareContext
@@ -56,31 +56,31 @@ if TYPE_CHECKING or not IS_VERSION_1:
     from fastmcp.tools.base import InputRequiredToolResult
     from fastmcp.utilities.tasks import TASKS_EXTENSION_ID
 
-    _MODULE_OF_TASKS = "fastmcp_tasks.context"
+    _TASK_CONTEXT_MODULE = "fastmcp_tasks.context"
 
-    def _may_become_a_task(here: Context) -> bool:
-        return here.client_extension_settings(TASKS_EXTENSION_ID) is not None
+    def _may_run_as_task(fastmcp_context: Context) -> bool:
+        return fastmcp_context.client_extension_settings(TASKS_EXTENSION_ID) is not None
 
 else:
     InputRequiredToolResult = InputRequiredResult
-    _MODULE_OF_TASKS = "fastmcp.server.tasks.context"
+    _TASK_CONTEXT_MODULE = "fastmcp.server.tasks.context"
 
-    def _may_become_a_task(here: Context) -> bool:
-        return here.request_context.experimental.is_task
+    def _may_run_as_task(fastmcp_context: Context) -> bool:
+        return fastmcp_context.request_context.experimental.is_task
 
 
 @dataclass(frozen=True)
 class _ServedCall:
     """A call in progress. `nested_counts` counts, by digest, the calls that its tool made through the server."""
 
-    request: object
+    request_handle: object
     server: object
     call: ModelCall
-    is_inside: bool
-    made: Counter[str] = field(default_factory=Counter)
+    is_nested: bool
+    nested_counts: Counter[str] = field(default_factory=Counter)
 
 
-_RUNNING: ContextVar[_ServedCall | None] = ContextVar("epochfence_fastmcp_call", default=None)
+_CURRENT_CALL: ContextVar[_ServedCall | None] = ContextVar("epochfence_fastmcp_call", default=None)
 
 
 class FenceMiddleware(Middleware):
@@ -94,43 +94,48 @@ class FenceMiddleware(Middleware):
     ) -> ToolResult:
         """Run a tool call through the fence, and append the conversation's rollback notices to the result."""
         params = context.message
-        here = context.fastmcp_context
-        sent = None if here is None else here.request_context
-        meta, one = sender_of(sent) if sent else (None, here)
-        request = McpToolRequest(self._fence, params.name, meta, one)
-        call = of_the_client = request.call(params.arguments)
-        outer = _RUNNING.get()
-        if outer is not None and outer.request is not one:
-            outer = None
-        if outer is None and here is not None and sent is not None and request.may_come_again:
-            await self._refuse_a_task_without_a_key(params.name, here)
-        server = None if here is None else here.fastmcp
-        if outer is not None:
-            call = _inside(outer, server, call, request.may_come_again)
-        token = _RUNNING.set(_ServedCall(one, server, call, is_inside=call is not of_the_client))
+        fastmcp_context = context.fastmcp_context
+        request_context = None if fastmcp_context is None else fastmcp_context.request_context
+        meta, request_handle = get_meta_and_handle(request_context) if request_context else (None, fastmcp_context)
+        request = McpToolRequest(self._fence, params.name, meta, request_handle)
+        call = client_call = request.to_model_call(params.arguments)
+        parent = _CURRENT_CALL.get()
+        if parent is not None and parent.request_handle is not request_handle:
+            parent = None
+        if (
+            parent is None
+            and fastmcp_context is not None
+            and request_context is not None
+            and request.has_idempotency_key
+        ):
+            await self._reject_keyless_task(params.name, fastmcp_context)
+        server = None if fastmcp_context is None else fastmcp_context.fastmcp
+        if parent is not None:
+            call = _to_nested_call(parent, server, call, request.has_idempotency_key)
+        token = _CURRENT_CALL.set(_ServedCall(request_handle, server, call, is_nested=call is not client_call))
         try:
-            result: Any = await request.around(call, lambda: call_next(context))
+            result: Any = await request.run_fenced(call, lambda: call_next(context))
         except NotDone as error:
             if error.is_without_effect and error.__cause__ is not None:
-                if outer is not None:
+                if parent is not None:
                     # Undo the count, so that a retry gets the same identity.
-                    outer.made[_digest_of(call)] -= 1
+                    parent.nested_counts[_hash_call(call)] -= 1
                 raise ToolError(str(error)) from error.__cause__  # RetryMiddleware looks at the cause
             result = ToolResult(str(error), is_error=True)
         finally:
-            _RUNNING.reset(token)
-        if outer is None and isinstance(result, ToolResult) and not isinstance(result, InputRequiredToolResult):
-            return result.model_copy(update={"content": [*result.content, *await request.notes()]})
+            _CURRENT_CALL.reset(token)
+        if parent is None and isinstance(result, ToolResult) and not isinstance(result, InputRequiredToolResult):
+            return result.model_copy(update={"content": [*result.content, *await request.fetch_notices()]})
         return result
 
-    async def _refuse_a_task_without_a_key(self, name: str, here: Context) -> None:
+    async def _reject_keyless_task(self, name: str, fastmcp_context: Context) -> None:
         """Reject a request's idempotency key if the tool would run as a background task and has no `key` option.
 
         Every request creates a new task, whose worker cannot read `_meta`, so a retry would duplicate the effect.
         """
-        if not _may_become_a_task(here):
+        if not _may_run_as_task(fastmcp_context):
             return
-        tool: Any = await here.fastmcp.get_tool(name)
+        tool: Any = await fastmcp_context.fastmcp.get_tool(name)
         if tool is None or not tool.task_config.supports_tasks():
             return
         # Follow mounted servers down to the original tool.
@@ -144,46 +149,46 @@ class FenceMiddleware(Middleware):
             )
 
 
-_TASKS: WeakKeyDictionary[object, call_sites.CallSite] = WeakKeyDictionary()
+_SITE_BY_DELIVERY: WeakKeyDictionary[object, call_sites.CallSite] = WeakKeyDictionary()
 
 
-def _place_of_task(fence: FenceInterface) -> call_sites.CallSite | None:
+def _find_task_call_site(fence: FenceInterface) -> call_sites.CallSite | None:
     """Supply the call site (the source of call identities) in a background worker, where middleware does not run.
 
     It is based on the task id, which is stable across redeliveries and requests for input.
     """
-    tasks = sys.modules.get(_MODULE_OF_TASKS)
+    tasks = sys.modules.get(_TASK_CONTEXT_MODULE)
     if tasks is None or (task := tasks.get_task_context()) is None:
         return None
     delivery = sys.modules["docket.dependencies"].current_execution.get()
     identity = CallIdentity("mcp task", task.task_id, "task")
     call = ModelCall(lambda: identity, "", asks=(InputRequiredResult,), conversation=lambda: None)
-    return _TASKS.setdefault(delivery, call_sites.of_model_call(fence, call))
+    return _SITE_BY_DELIVERY.setdefault(delivery, call_sites.create_model_call_site(fence, call))
 
 
-call_sites.SITE_FINDERS.append(_place_of_task)
+call_sites.SITE_FINDERS.append(_find_task_call_site)
 
 
-def _is_mounted(call: ModelCall, outer: ModelCall) -> bool:
+def _is_forwarded_to_mount(call: ModelCall, parent: ModelCall) -> bool:
     """Return whether `call` is `parent` forwarded to a mounted server, which strips the name's prefix."""
-    return call.arguments == outer.arguments and f"_{outer.name}".endswith(f"_{call.name}")
+    return call.arguments == parent.arguments and f"_{parent.name}".endswith(f"_{call.name}")
 
 
-def _digest_of(call: ModelCall) -> str:
+def _hash_call(call: ModelCall) -> str:
     return hashlib.sha256(json.dumps([call.name, call.arguments], sort_keys=True, default=repr).encode()).hexdigest()
 
 
-def _inside(outer: _ServedCall, server: object, call: ModelCall, may_come_again: bool) -> ModelCall:
+def _to_nested_call(parent: _ServedCall, server: object, call: ModelCall, has_idempotency_key: bool) -> ModelCall:
     """Identify a call that a tool makes through its server by parent, tool, arguments and occurrence.
 
     Version 0.2.0 identified it like a client request, so only the first occurrence can exist under that identity.
     """
-    site = _digest_of(call)
-    occurrence = outer.made[site]
-    outer.made[site] += 1
-    is_passed_on = server is not outer.server and not occurrence and _is_mounted(call, outer.call)
-    if is_passed_on and not outer.is_inside:
+    digest = _hash_call(call)
+    occurrence = parent.nested_counts[digest]
+    parent.nested_counts[digest] += 1
+    is_forwarded = server is not parent.server and not occurrence and _is_forwarded_to_mount(call, parent.call)
+    if is_forwarded and not parent.is_nested:
         return call
-    identity = CallIdentity(outer.call.identity().call_id, site, "inside", occurrence)
-    released = [call.identity()] if may_come_again and not occurrence else []
-    return replace(call, identity=lambda: identity, earlier=lambda: released)
+    identity = CallIdentity(parent.call.identity().call_id, digest, "inside", occurrence)
+    legacy_identities = [call.identity()] if has_idempotency_key and not occurrence else []
+    return replace(call, identity=lambda: identity, earlier=lambda: legacy_identities)

@@ -20,13 +20,13 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from epochfence.agents.tool_options import FencedTool, Undo, tool_of
+from epochfence.agents.tool_options import FencedTool, Undo, find_fenced_tool
 from epochfence.agents.undo_signature import check_callback
 from epochfence.clients.function_runner import call_function
 from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
 
-FENCED_AS = "epochfence_tool"
+FENCED_NAME_KEY = "epochfence_tool"
 """The metadata key under which a tool in a Pydantic AI toolset carries its name in the log."""
 
 Send = Callable[[dict[str, Any]], Awaitable[Any]]
@@ -38,7 +38,7 @@ _IS_MCP_ERROR: ContextVar[bool] = ContextVar("epochfence_is_mcp_error")
 """Whether the last MCP result that OpenAI Agents received in this task had `isError` set."""
 
 
-_ERROR_ANSWERS = {
+_ERROR_RESPONSE_CLASSES = {
     ("fastmcp", "ToolError"),
     ("httpx", "HTTPStatusError"),
     ("httpx2", "HTTPStatusError"),
@@ -58,159 +58,161 @@ class ToolReportedError(Exception):
 
 
 @dataclass(frozen=True)
-class Question:
+class AdkInterrupt:
     """Marks an ADK result that requests user input or reports the user's denial. The tool had no effect."""
 
-    answer: Any
+    result: Any
 
 
 @dataclass(frozen=True)
-class FenceOptions:
+class WrapOptions:
     """The options passed to `fenced` (`declaration`), and the callback that builds a fenced wrapper (`wrap`)."""
 
-    declared: FencedTool
+    declaration: FencedTool
     wrap: Callable[[FencedTool], Any]
-    own_lookup: Callable[..., object] | None = None
+    original_lookup: Callable[..., object] | None = None
 
     def fence(self, function: Callable[..., Any]) -> Any:
         """Return `function` fenced with these options."""
-        no_effect = (*self.declared.no_effect, ToolRefusedError)
-        tool = replace(self.declared, function=function, no_effect=no_effect, fences=[], warned=set())
-        check_callback(tool, "lookup", self.own_lookup)
+        no_effect = (*self.declaration.no_effect, ToolRefusedError)
+        tool = replace(self.declaration, function=function, no_effect=no_effect, fences=[], warned=set())
+        check_callback(tool, "lookup", self.original_lookup)
         return self.wrap(tool)
 
-    def with_answers_of_lookup(self, as_answer: Callable[[Any], Any]) -> "FenceOptions":
+    def with_lookup_converter(self, convert: Callable[[Any], Any]) -> "WrapOptions":
         """Return a copy that passes `lookup` results through `convert`, for tools with a fixed result type."""
-        own_lookup = self.declared.lookup
-        if own_lookup is None:
+        original_lookup = self.declaration.lookup
+        if original_lookup is None:
             return self
 
         async def lookup(call: Undo) -> Any:
-            found = await call_function(own_lookup, call)
-            if found is None:
+            value = await call_function(original_lookup, call)
+            if value is None:
                 return None
-            self.declared.require_answer(found)
-            return as_answer(found)
+            self.declaration.require_answer(value)
+            return convert(value)
 
-        return replace(self, declared=replace(self.declared, lookup=lookup), own_lookup=own_lookup)
+        return replace(self, declaration=replace(self.declaration, lookup=lookup), original_lookup=original_lookup)
 
 
-def is_tool_object(given: object) -> bool:
+def is_tool_object(obj: object) -> bool:
     """Return whether `make_fenced_copy` supports this object."""
-    return _copier_of(given) is not None
+    return _find_copier(obj) is not None
 
 
-def has_many_tools(given: object) -> bool:
+def is_tool_collection(obj: object) -> bool:
     """Return whether the object is a list of tools, a toolkit, or an MCP server or client."""
-    return isinstance(given, list | tuple) or hasattr(given, "get_tools") or hasattr(given, "list_tools")
+    return isinstance(obj, list | tuple) or hasattr(obj, "get_tools") or hasattr(obj, "list_tools")
 
 
-def fenced_copy(given: Any, options: FenceOptions) -> Any:
+def make_fenced_copy(obj: Any, options: WrapOptions) -> Any:
     """Return a fenced copy of a framework's tool. Raises UsageError if it is already fenced."""
-    copier = _copier_of(given)
+    copier = _find_copier(obj)
     assert copier is not None
-    if not has_many_tools(given) and tool_of(given) is not None:
-        raise UsageError(f"{given.name} is fenced already: fence the tool or its function, and not both")
-    return copier(given, options)
+    if not is_tool_collection(obj) and find_fenced_tool(obj) is not None:
+        raise UsageError(f"{obj.name} is fenced already: fence the tool or its function, and not both")
+    return copier(obj, options)
 
 
-def _copier_of(given: object) -> Callable[[Any, FenceOptions], Any] | None:
-    return next((_COPIERS[kind] for kind in _classes_of(given) if kind in _COPIERS), None)
+def _find_copier(obj: object) -> Callable[[Any, WrapOptions], Any] | None:
+    return next((_COPIERS[name] for name in _list_class_names(obj) if name in _COPIERS), None)
 
 
-def _classes_of(given: object) -> list[tuple[str, str]]:
+def _list_class_names(obj: object) -> list[tuple[str, str]]:
     """Return (top-level package, class name) for each class in the object's MRO."""
-    return [(kind.__module__.partition(".")[0], kind.__name__) for kind in type(given).__mro__]
+    return [(cls.__module__.partition(".")[0], cls.__name__) for cls in type(obj).__mro__]
 
 
 # ---- error responses -------------------------------------------------------------------------------------------------
 
 
-def _is_refusal(answer: Any, declared: FencedTool) -> bool:
-    return declared.refused is not None and bool(declared.refused(answer))
+def _is_refusal(result: Any, declaration: FencedTool) -> bool:
+    return declaration.refused is not None and bool(declaration.refused(result))
 
 
-def _raise_unless_refused(error_answer: Any, declared: FencedTool) -> None:
+def _raise_unless_refused(error_result: Any, declaration: FencedTool) -> None:
     """Raise for a server error that the framework returned as a normal value, so it is not logged as a success."""
-    if not _is_refusal(error_answer, declared):
-        raise ToolReportedError(_read_error_text(error_answer))
+    if not _is_refusal(error_result, declaration):
+        raise ToolReportedError(_read_error_text(error_result))
 
 
-def _read_error_text(answer: Any) -> str:
-    if isinstance(answer, list):
-        return " ".join(map(_read_error_text, answer))
+def _read_error_text(result: Any) -> str:
+    if isinstance(result, list):
+        return " ".join(map(_read_error_text, result))
     for name in ("error", "content", "text"):
-        part = answer.get(name) if isinstance(answer, dict) else getattr(answer, name, None)
+        part = result.get(name) if isinstance(result, dict) else getattr(result, name, None)
         if part is not None:
             return _read_error_text(part)
-    return answer if isinstance(answer, str) else ""
+    return result if isinstance(result, str) else ""
 
 
 @contextmanager
-def _noticing_refusals(options: FenceOptions) -> Iterator[None]:
+def _detect_refusals(options: WrapOptions) -> Iterator[None]:
     """Convert a raised server error to ToolRefusedError if `refused` matches its message."""
     try:
         yield
     except Exception as error:
-        if _is_error_answer(error) and _is_refusal(str(error), options.declared):
+        if _is_error_response(error) and _is_refusal(str(error), options.declaration):
             raise ToolRefusedError(str(error)) from error
         raise
 
 
-def _is_error_answer(error: BaseException) -> bool:
+def _is_error_response(error: BaseException) -> bool:
     """Check the root cause, because frameworks wrap connection failures in the same exception classes."""
     if error.__cause__ is not None:
-        return _is_error_answer(error.__cause__)
-    return not _ERROR_ANSWERS.isdisjoint(_classes_of(error))
+        return _is_error_response(error.__cause__)
+    return not _ERROR_RESPONSE_CLASSES.isdisjoint(_list_class_names(error))
 
 
 # ---- functions ------------------------------------------------------------------------------------------------------
 
 
-def _fenced_function(function: Callable[..., Any], name: str, options: FenceOptions) -> Any:
+def _fence_function(function: Callable[..., Any], name: str, options: WrapOptions) -> Any:
     """Fence a tool's function under the tool's name, which becomes its name in the log."""
 
-    async def awaited(*args: Any, **named: Any) -> Any:
-        with _noticing_refusals(options):
-            return await function(*args, **named)
+    async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
+        with _detect_refusals(options):
+            return await function(*args, **kwargs)
 
-    def plain(*args: Any, **named: Any) -> Any:
-        with _noticing_refusals(options):
-            return function(*args, **named)
+    def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
+        with _detect_refusals(options):
+            return function(*args, **kwargs)
 
     is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
-    renamed = wraps(function)(awaited if is_async else plain)
+    renamed = wraps(function)(async_wrapper if is_async else sync_wrapper)
     renamed.__name__ = name
     return options.fence(renamed)
 
 
-def _fenced_request(name: str, options: FenceOptions, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
+def _make_fenced_stub(
+    name: str, options: WrapOptions, return_type: type | None = None
+) -> Callable[..., Awaitable[Any]]:
 
-    async def request(**arguments):  # type: ignore[no-untyped-def]  # an annotation would claim to rebuild each value
-        with _noticing_refusals(options):
+    async def stub(**arguments):  # type: ignore[no-untyped-def]  # an annotation would claim to rebuild each value
+        with _detect_refusals(options):
             return await _SEND.get()(arguments)
 
-    request.__name__ = name
-    if returns is not None:
-        request.__annotations__["return"] = returns
-    return options.fence(request)
+    stub.__name__ = name
+    if return_type is not None:
+        stub.__annotations__["return"] = return_type
+    return options.fence(stub)
 
 
-async def requested(request: Callable[..., Awaitable[Any]], arguments: dict[str, Any], send: Send) -> Any:
+async def call_fenced_stub(stub: Callable[..., Awaitable[Any]], arguments: dict[str, Any], send: Send) -> Any:
     """Call a stub created by `_make_fenced_stub`. It invokes `send` once per attempt."""
     token = _SEND.set(send)
     try:
-        return await request(**arguments)
+        return await stub(**arguments)
     finally:
         _SEND.reset(token)
 
 
-def _blocking(function: Callable[..., Any]) -> Callable[..., Any]:
+def _to_blocking(function: Callable[..., Any]) -> Callable[..., Any]:
     """Derive a tool's sync entry point from its fenced async one, so that both count as the same tool."""
 
     @wraps(function)
-    def blocking(*args: Any, **named: Any) -> Any:
-        return asyncio.run(function(*args, **named))
+    def blocking(*args: Any, **kwargs: Any) -> Any:
+        return asyncio.run(function(*args, **kwargs))
 
     return blocking
 
@@ -218,37 +220,37 @@ def _blocking(function: Callable[..., Any]) -> Callable[..., Any]:
 # ---- LangChain ------------------------------------------------------------------------------------------------------
 
 
-def _of_langchain(tool: Any, options: FenceOptions) -> Any:
-    made = tool.model_copy()
+def _fence_langchain_tool(tool: Any, options: WrapOptions) -> Any:
+    clone = tool.model_copy()
     if tool.response_format == "content_and_artifact":
-        options = options.with_answers_of_lookup(_with_artifact)
+        options = options.with_lookup_converter(_to_content_and_artifact)
     if getattr(tool, "coroutine", None) or getattr(tool, "func", None):
-        of_async = "coroutine"
-        of_plain = "func"
+        async_attribute = "coroutine"
+        sync_attribute = "func"
         is_async = tool.coroutine is not None
     else:
-        of_async = "_arun"
-        of_plain = "_run"
+        async_attribute = "_arun"
+        sync_attribute = "_run"
         is_async = not type(tool)._arun.__module__.startswith("langchain_core.")
     if not is_async:
-        vars(made)[of_plain] = _fenced_function(getattr(tool, of_plain), tool.name, options)
-        return made
-    vars(made)[of_async] = _fenced_function(getattr(tool, of_async), tool.name, options)
-    if getattr(tool, of_plain) is not None:
-        vars(made)[of_plain] = _blocking(getattr(made, of_async))
-    return made
+        vars(clone)[sync_attribute] = _fence_function(getattr(tool, sync_attribute), tool.name, options)
+        return clone
+    vars(clone)[async_attribute] = _fence_function(getattr(tool, async_attribute), tool.name, options)
+    if getattr(tool, sync_attribute) is not None:
+        vars(clone)[sync_attribute] = _to_blocking(getattr(clone, async_attribute))
+    return clone
 
 
-def _with_artifact(found: Any) -> tuple[Any, Any]:
-    if isinstance(found, tuple) and len(found) == 2:
-        return found
-    return found, None
+def _to_content_and_artifact(value: Any) -> tuple[Any, Any]:
+    if isinstance(value, tuple) and len(value) == 2:
+        return value
+    return value, None
 
 
 # ---- OpenAI Agents --------------------------------------------------------------------------------------------------
 
 
-def invoker_of(tool: Any) -> tuple[Any, str]:
+def find_invoker(tool: Any) -> tuple[Any, str]:
     """Return (object, attribute name) of a FunctionTool's implementation, beneath the framework's error handling."""
     holder = tool.on_invoke_tool
     while hasattr(holder, "_invoke"):
@@ -258,54 +260,54 @@ def invoker_of(tool: Any) -> tuple[Any, str]:
     return tool, "on_invoke_tool"
 
 
-def _of_openai_agents(tool: Any, options: FenceOptions) -> Any:
-    made = copy.copy(tool)
-    holder, attribute = invoker_of(made)
+def _fence_openai_agents_tool(tool: Any, options: WrapOptions) -> Any:
+    clone = copy.copy(tool)
+    holder, attribute = find_invoker(clone)
     invoke = getattr(holder, attribute)
-    request = _fenced_request(tool.name, options)
+    stub = _make_fenced_stub(tool.name, options)
     server = None
     if tool._mcp_server_ref is not None:
         server = tool._mcp_server_ref()
     if server is not None:
-        _refuse_retries(server, tool.name, options)
+        _reject_client_retries(server, tool.name, options)
         _watch_errors(server)
 
-    async def send(context: Any, text: str, arguments: dict[str, Any]) -> Any:
+    async def send(context: Any, arguments_json: str, arguments: dict[str, Any]) -> Any:
         _IS_MCP_ERROR.set(False)
         try:
-            answer = await invoke(context, text)
+            result = await invoke(context, arguments_json)
         except Exception as error:
-            if not tool._is_agent_tool and _is_refusal_of_arguments(error):
+            if not tool._is_agent_tool and _is_validation_error(error):
                 raise ToolRefusedError(str(error)) from error
             raise
         if server is not None and _IS_MCP_ERROR.get():
-            _raise_unless_refused(answer, options.declared)
-        return answer
+            _raise_unless_refused(result, options.declaration)
+        return result
 
-    async def invoke_in_the_fence(context: Any, text: str) -> Any:
-        return await requested(request, json.loads(text or "{}"), partial(send, context, text))
+    async def invoke_fenced(context: Any, arguments_json: str) -> Any:
+        return await call_fenced_stub(stub, json.loads(arguments_json or "{}"), partial(send, context, arguments_json))
 
-    vars(invoke_in_the_fence).update(getattr(invoke, "__dict__", {}))
-    setattr(holder, attribute, invoke_in_the_fence)
-    made.__fenced__ = tool_of(request)
-    return made
+    vars(invoke_fenced).update(getattr(invoke, "__dict__", {}))
+    setattr(holder, attribute, invoke_fenced)
+    clone.__fenced__ = find_fenced_tool(stub)
+    return clone
 
 
 @dataclass(frozen=True)
 class _ErrorWatcher:
     """A `custom_data_extractor` that records `isError`, then delegates to the server's original extractor."""
 
-    own: Callable[[Any], Any] | None
+    wrapped: Callable[[Any], Any] | None
 
     def __call__(self, result: Any) -> Any:
         _IS_MCP_ERROR.set(bool(result.is_error))
-        if self.own is None:
+        if self.wrapped is None:
             return None
-        return self.own(result)
+        return self.wrapped(result)
 
 
-def _refuse_retries(server: Any, name: str, options: FenceOptions) -> None:
-    if getattr(server, "max_retry_attempts", 0) and not options.declared.idempotent:
+def _reject_client_retries(server: Any, name: str, options: WrapOptions) -> None:
+    if getattr(server, "max_retry_attempts", 0) and not options.declaration.idempotent:
         raise UsageError(
             f"the client of {name} would send a lost request again, and the fence would not see that: leave out "
             "max_retry_attempts, or write idempotent=True if a second request has no second effect"
@@ -318,7 +320,7 @@ def _watch_errors(server: Any) -> None:
         server.custom_data_extractor = _ErrorWatcher(server.custom_data_extractor)
 
 
-def _is_refusal_of_arguments(error: Exception) -> bool:
+def _is_validation_error(error: Exception) -> bool:
     """Return whether argument validation failed, judging by a traceback that contains none of the tool's code."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     packages = {frame.f_globals.get("__name__", "").partition(".")[0] for frame in frames}
@@ -328,128 +330,128 @@ def _is_refusal_of_arguments(error: Exception) -> bool:
 # ---- Pydantic AI ----------------------------------------------------------------------------------------------------
 
 
-def _of_pydantic_ai(tool: Any, options: FenceOptions) -> Any:
-    made = copy.copy(tool)
-    made.function = _fenced_function(tool.function, tool.name, options)
-    made.function_schema = replace(tool.function_schema, function=made.function)
-    return made
+def _fence_pydantic_ai_tool(tool: Any, options: WrapOptions) -> Any:
+    clone = copy.copy(tool)
+    clone.function = _fence_function(tool.function, tool.name, options)
+    clone.function_schema = replace(tool.function_schema, function=clone.function)
+    return clone
 
 
 # ---- toolsets -------------------------------------------------------------------------------------------------------
 
 
-def _of_toolset(adapter: str, toolset: Any, options: FenceOptions) -> Any:
+def _fence_toolset(adapter: str, toolset: Any, options: WrapOptions) -> Any:
     """Wrap the whole toolset and select the tool by name, because a toolset recreates its tools on every run."""
-    name = options.declared.given_name
+    name = options.declaration.given_name
     if name is None:
         raise UsageError('a toolset has many tools: say which one to fence, with fenced(name="…", undo=…)(toolset)')
     wrapper = import_module(f"epochfence.agents.{adapter}").FencedToolset
-    return wrapper(toolset, name, _fenced_request(name, options))
+    return wrapper(toolset, name, _make_fenced_stub(name, options))
 
 
-def unknown_tool(name: str, known: Iterable[str]) -> UsageError:
+def build_unknown_tool_error(name: str, available: Iterable[str]) -> UsageError:
     """Build the error for a name missing from a toolset. Ignoring a typo would leave the real tool unfenced."""
-    return UsageError(f"fenced(name={name!r}) names no tool of its toolset: {', '.join(known):.300}")
+    return UsageError(f"fenced(name={name!r}) names no tool of its toolset: {', '.join(available):.300}")
 
 
 # ---- Google ADK -----------------------------------------------------------------------------------------------------
 
 
-def _of_google_adk(tool: Any, options: FenceOptions) -> Any:
+def _fence_adk_tool(tool: Any, options: WrapOptions) -> Any:
     if not callable(getattr(tool, "func", None)):
-        return adk_tool_behind(_fenced_request(tool.name, options), tool)
-    made = _copy_of_adk_tool(tool)
-    made.func = _fenced_function(tool.func, tool.name, options)
-    return made
+        return route_adk_tool(_make_fenced_stub(tool.name, options), tool)
+    clone = _copy_adk_tool(tool)
+    clone.func = _fence_function(tool.func, tool.name, options)
+    return clone
 
 
-def adk_tool_behind(request: Callable[..., Awaitable[Any]], tool: Any) -> Any:
+def route_adk_tool(stub: Callable[..., Awaitable[Any]], tool: Any) -> Any:
     """Return a copy of an ADK tool whose calls go through a fenced stub."""
-    made = _copy_of_adk_tool(tool)
-    declared = tool_of(request)
-    assert declared is not None
+    clone = _copy_adk_tool(tool)
+    declaration = find_fenced_tool(stub)
+    assert declaration is not None
 
     async def send(context: Any, arguments: dict[str, Any]) -> Any:
-        answer = await type(tool).run_async(made, args=arguments, tool_context=context)
-        if _asks_a_person(context):
-            return Question(answer)
-        if _reports_an_error(answer):
-            if _is_refused_by_a_person(context):
-                return Question(answer)
-            _raise_unless_refused(answer, declared)
-        return answer
+        result = await type(tool).run_async(clone, args=arguments, tool_context=context)
+        if _needs_user_input(context):
+            return AdkInterrupt(result)
+        if _is_adk_error_result(result):
+            if _is_denied_by_user(context):
+                return AdkInterrupt(result)
+            _raise_unless_refused(result, declaration)
+        return result
 
     async def run_async(*, args: dict[str, Any], tool_context: Any) -> Any:
-        answer = await requested(request, args, partial(send, tool_context))
-        if isinstance(answer, Question):
-            return answer.answer
-        return answer
+        result = await call_fenced_stub(stub, args, partial(send, tool_context))
+        if isinstance(result, AdkInterrupt):
+            return result.result
+        return result
 
-    made.run_async = run_async
-    made.__fenced__ = declared
-    return made
+    clone.run_async = run_async
+    clone.__fenced__ = declaration
+    return clone
 
 
-def _copy_of_adk_tool(tool: Any) -> Any:
-    made = copy.copy(tool)
+def _copy_adk_tool(tool: Any) -> Any:
+    clone = copy.copy(tool)
     # Drop FencePlugin's wrapper, which is bound to the original tool.
-    vars(made).pop("run_async", None)
-    return made
+    vars(clone).pop("run_async", None)
+    return clone
 
 
-def _reports_an_error(answer: Any) -> bool:
+def _is_adk_error_result(result: Any) -> bool:
     """ADK's MCP and OpenAPI tools return errors instead of raising, even for lost connections and HTTP 500."""
-    if not isinstance(answer, dict):
+    if not isinstance(result, dict):
         return False
-    return answer.keys() == {"error"} or answer.get("isError") is True or answer.get("is_error") is True
+    return result.keys() == {"error"} or result.get("isError") is True or result.get("is_error") is True
 
 
-def _asks_a_person(context: Any) -> bool:
+def _needs_user_input(context: Any) -> bool:
     return bool(context.actions.requested_tool_confirmations or context.actions.requested_auth_configs)
 
 
-def _is_refused_by_a_person(context: Any) -> bool:
+def _is_denied_by_user(context: Any) -> bool:
     return context.tool_confirmation is not None and not context.tool_confirmation.confirmed
 
 
 # ---- FastMCP --------------------------------------------------------------------------------------------------------
 
 
-def _of_fastmcp(tool: Any, options: FenceOptions) -> Any:
-    made = tool.model_copy()
+def _fence_fastmcp_tool(tool: Any, options: WrapOptions) -> Any:
+    clone = tool.model_copy()
     if callable(getattr(tool, "fn", None)):
-        vars(made)["fn"] = _fenced_function(tool.fn, tool.name, options)
-        return made
-    tool_result = import_module("fastmcp.tools").ToolResult
+        vars(clone)["fn"] = _fence_function(tool.fn, tool.name, options)
+        return clone
+    result_class = import_module("fastmcp.tools").ToolResult
 
-    def as_result(found: Any) -> Any:
-        if isinstance(found, tool_result):
-            return found
-        return tool_result(content=found, structured_content=found if isinstance(found, dict) else {"result": found})
+    def to_result(value: Any) -> Any:
+        if isinstance(value, result_class):
+            return value
+        return result_class(content=value, structured_content=value if isinstance(value, dict) else {"result": value})
 
-    request = _fenced_request(tool.name, options.with_answers_of_lookup(as_result), tool_result)
+    stub = _make_fenced_stub(tool.name, options.with_lookup_converter(to_result), result_class)
 
     async def send(arguments: dict[str, Any]) -> Any:
-        answer = await tool.run(arguments)
-        if answer.is_error:
-            _raise_unless_refused(answer, options.declared)
-        return answer
+        result = await tool.run(arguments)
+        if result.is_error:
+            _raise_unless_refused(result, options.declaration)
+        return result
 
     async def run(arguments: dict[str, Any]) -> Any:
-        return await requested(request, arguments, send)
+        return await call_fenced_stub(stub, arguments, send)
 
-    vars(run)["__fenced__"] = tool_of(request)
-    vars(made)["run"] = run
-    return made
+    vars(run)["__fenced__"] = find_fenced_tool(stub)
+    vars(clone)["run"] = run
+    return clone
 
 
-_COPIERS: dict[tuple[str, str], Callable[[Any, FenceOptions], Any]] = {
-    ("agents", "FunctionTool"): _of_openai_agents,
-    ("fastmcp", "Tool"): _of_fastmcp,
-    ("google", "BaseTool"): _of_google_adk,
-    ("google", "BaseToolset"): partial(_of_toolset, "google_adk"),
-    ("langchain_core", "BaseTool"): _of_langchain,
-    ("pydantic_ai", "AbstractToolset"): partial(_of_toolset, "pydantic_ai"),
-    ("pydantic_ai", "Tool"): _of_pydantic_ai,
+_COPIERS: dict[tuple[str, str], Callable[[Any, WrapOptions], Any]] = {
+    ("agents", "FunctionTool"): _fence_openai_agents_tool,
+    ("fastmcp", "Tool"): _fence_fastmcp_tool,
+    ("google", "BaseTool"): _fence_adk_tool,
+    ("google", "BaseToolset"): partial(_fence_toolset, "google_adk"),
+    ("langchain_core", "BaseTool"): _fence_langchain_tool,
+    ("pydantic_ai", "AbstractToolset"): partial(_fence_toolset, "pydantic_ai"),
+    ("pydantic_ai", "Tool"): _fence_pydantic_ai_tool,
 }
 """Keyed by (top-level package, base class name)."""

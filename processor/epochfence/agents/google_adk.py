@@ -26,13 +26,13 @@ from typing import Any
 
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
-from epochfence.agents.framework_tools import Question, adk_tool_behind, unknown_tool
+from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error, route_adk_tool
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.provider_messages import object_in
+from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, is_exclusive, turn_of_messages
+from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, is_exclusive
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
-from epochfence.agents.tool_options import tool_of
+from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.errors import extra
 
@@ -47,19 +47,19 @@ with extra("google-adk"):
     from google.adk.tools.base_toolset import BaseToolset
     from google.genai.types import Content, FunctionCall, FunctionResponse, Part
 
-_ABORTED = "INVOCATION_ABORTED"
+_ABORTED_ERROR_CODE = "INVOCATION_ABORTED"
 """Marks the results that ADK generates for a cancelled run's calls. They say nothing about the calls' effects."""
-_CONFIRMATION = "adk_request_confirmation"
-_IS_NOTE = "epochfence_note"
-_IS_FOR_OTHERS = "epochfence_for_other_agents"
+_CONFIRMATION_TOOL = "adk_request_confirmation"
+_IS_NOTICE_KEY = "epochfence_note"
+_FOR_OTHER_AGENTS_KEY = "epochfence_for_other_agents"
 """Event metadata: the event reports a restored call to the session's other agents."""
-_SUCCESSES = "epochfence_successes"
+_SUCCESSES_KEY = "epochfence_successes"
 """Event metadata: the call_ids of the successful calls whose results the event fills in."""
-_RUN = "epochfence_run"
+_EXCLUSIVE_RUN_KEY = "epochfence_run"
 """Key in the private metadata shared by all copies of an invocation context."""
-_HOOKS_THAT_CHECK = ("run_before_agent_callback", "run_before_model_callback", "run_after_run_callback")
-_NOTE_KEY = "note_from_the_program"
-_SIGNATURE = b"skip_thought_signature_validator"
+_HOOKS_RAISING_SUPERSEDED = ("run_before_agent_callback", "run_before_model_callback", "run_after_run_callback")
+_NOTICE_FIELD = "note_from_the_program"
+_PLACEHOLDER_SIGNATURE = b"skip_thought_signature_validator"
 """Gemini signs its tool calls, and accepts this documented value for calls that it did not generate."""
 
 
@@ -82,9 +82,9 @@ class FencePlugin(BasePlugin):
         config = invocation_context.run_config
         if not is_exclusive(config and config.custom_metadata):
             return
-        invocation_context._private_metadata[_RUN] = ExclusiveRun()
+        invocation_context._private_metadata[_EXCLUSIVE_RUN_KEY] = ExclusiveRun()
         manager = invocation_context.plugin_manager
-        for name in _HOOKS_THAT_CHECK:
+        for name in _HOOKS_RAISING_SUPERSEDED:
             hook = getattr(manager, name)
             if getattr(hook, "func", None) is not _unwrap_superseded:
                 setattr(manager, name, partial(_unwrap_superseded, hook))
@@ -95,8 +95,8 @@ class FencePlugin(BasePlugin):
         ADK has no hook that wraps a tool, and returning a result from this one would skip the agent's own callbacks.
         """
         vars(tool_context)["_fence"] = self._fence
-        if getattr(tool.run_async, "func", None) is not _run_in_the_fence:
-            vars(tool)["run_async"] = partial(_run_in_the_fence, tool, tool.run_async)
+        if getattr(tool.run_async, "func", None) is not _run_fenced:
+            vars(tool)["run_async"] = partial(_run_fenced, tool, tool.run_async)
 
     async def before_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> None:
         """Fill in lost results for the agent's last message, if the user has sent a message since.
@@ -107,25 +107,25 @@ class FencePlugin(BasePlugin):
         context = callback_context
         if self._restore != "calls" or not isinstance(agent, LlmAgent) or agent.include_contents == "none":
             return
-        events = _in_force(context.session.events)
-        unanswered = _unanswered(events, context)
+        events = _drop_rewound(context.session.events)
+        unanswered = _find_unanswered_calls(events, context)
         if not unanswered:
             return
         tools = {tool.name: tool for tool in await agent.canonical_tools(context)}
-        history = replace(_history_of(context.session, events, context, tools), unanswered=unanswered)
-        found = await restoring.restored(self._fence, history)
-        if not found.in_place:
+        history = replace(_build_history(context.session, events, context, tools), unanswered=unanswered)
+        additions = await restoring.restored(self._fence, history)
+        if not additions.in_place:
             return
         parts = []
-        for asked, call in found.for_each(unanswered):
+        for model_call, call in additions.for_each(unanswered):
             if call is None:
-                answer = {"error": history_rules.stand_in()}
+                result = {"error": history_rules.get_placeholder_result()}
             else:
-                answer = await _answer_to(call, found, context, tools)
-            parts.append(_part_for(asked.tool_call_id, asked.name, answer))
-        successes = [call.call_id for call in found.in_place if call.error is None]
-        await _store(Content(role="user", parts=parts), context, {_SUCCESSES: successes})
-        await _tell_other_agents(found.in_place, context)
+                result = await _restore_result(call, additions, context, tools)
+            parts.append(_build_result_part(model_call.tool_call_id, model_call.name, result))
+        successes = [call.call_id for call in additions.in_place if call.error is None]
+        await _append_event(Content(role="user", parts=parts), context, {_SUCCESSES_KEY: successes})
+        await _notify_other_agents(additions.in_place, context)
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         """Append missing calls and notices to the session, and insert them in the request in the right order.
@@ -134,62 +134,71 @@ class FencePlugin(BasePlugin):
         trimming would mistake a user message for the start of a new turn.
         """
         context = callback_context
-        llm_request.contents = _for_this_agent(llm_request.contents, context.session)
-        history = _history_of(context.session, _in_force(context.session.events), context, llm_request.tools_dict)
-        found = await restoring.restored(self._fence, history, self._restore)
+        llm_request.contents = _prepare_agent_contents(llm_request.contents, context.session)
+        history = _build_history(
+            context.session, _drop_rewound(context.session.events), context, llm_request.tools_dict
+        )
+        additions = await restoring.restored(self._fence, history, self._restore)
         if self._restore == "nothing":
             return
 
         # A filler model message, which some providers require between a tool result and a user message.
-        bridge = _text("model", history_rules.BRIDGE)
+        bridge = _build_text_content("model", history_rules.BRIDGE)
         added = []
-        note = _text("model", found.note)
-        translated = partial(_translated, notes={found.note, *_stored_texts(context.session, _IS_NOTE)} - {""})
-        if history_rules.lacks_bridge(map(translated, llm_request.contents)):
+        notice = _build_text_content("model", additions.note)
+        wrap = partial(
+            _wrap_content, notices={additions.note, *_list_tagged_texts(context.session, _IS_NOTICE_KEY)} - {""}
+        )
+        if history_rules.needs_bridge(map(wrap, llm_request.contents)):
             added.append(bridge)
-        if found.note:
-            added.append(note)
-        for call in found.calls:
-            added += _contents_for(call, await _answer_to(call, found, context, llm_request.tools_dict))
+        if additions.note:
+            added.append(notice)
+        for call in additions.calls:
+            added += _build_call_contents(call, await _restore_result(call, additions, context, llm_request.tools_dict))
         for content in added:
-            await _store(content, context, {_IS_NOTE: True} if content is note else None)
-        without_note = [call for call in found.calls if not call.is_earlier]
-        await _tell_other_agents(without_note, context)
+            await _append_event(content, context, {_IS_NOTICE_KEY: True} if content is notice else None)
+        current_turn_calls = [call for call in additions.calls if not call.is_earlier]
+        await _notify_other_agents(current_turn_calls, context)
 
-        arranged = history_rules.arranged(map(translated, [*llm_request.contents, *added]), translated(bridge), _text)
-        llm_request.contents = [_content_of(message) for message in arranged]
+        arranged = history_rules.arrange_messages(
+            map(wrap, [*llm_request.contents, *added]), wrap(bridge), _build_text_content
+        )
+        llm_request.contents = [_unwrap_message(message) for message in arranged]
         # Skip sub-agents: an AgentTool copies its state to the parent session.
         if current_model_call() is None:
-            context.state[BOOKMARK] = found.bookmark
+            context.state[BOOKMARK] = additions.bookmark
 
     async def after_run_callback(self, *, invocation_context: Any) -> None:
         """Record the end of the turn, if the run has given a final reply."""
         session = invocation_context.session
-        events = _in_force(session.events)
-        said = [event for event in events if event.content or event.error_code]
-        if self._restore == "nothing" or not said or said[-1].error_code:
+        events = _drop_rewound(session.events)
+        message_events = [event for event in events if event.content or event.error_code]
+        if self._restore == "nothing" or not message_events or message_events[-1].error_code:
             return
-        if _kind_of(said[-1]) in (MessageKind.MODEL, MessageKind.ANSWER) and said[-1].is_final_response():
-            history = replace(_history_of(session, events), turn=_turn_of(events, invocation_context))
+        if (
+            _classify_event(message_events[-1]) in (MessageKind.MODEL, MessageKind.ANSWER)
+            and message_events[-1].is_final_response()
+        ):
+            history = replace(_build_history(session, events), turn=_find_turn(events, invocation_context))
             await restoring.end_turn(self._fence, history, history.bookmark)
 
 
 class FencedToolset(BaseToolset):
     """Returned by `fenced(name=…)(toolset)`. Fences the named tool and passes the others through."""
 
-    def __init__(self, wrapped: BaseToolset, tool_name: str, request: Callable[..., Awaitable[Any]]) -> None:
+    def __init__(self, wrapped: BaseToolset, tool_name: str, stub: Callable[..., Awaitable[Any]]) -> None:
         super().__init__(disable_invocation_cache=True)  # the wrapped toolset has its own
         self._wrapped = wrapped
         self._tool_name = tool_name
-        self._request = request
-        self.__fenced__ = tool_of(request)
+        self._stub = stub
+        self.__fenced__ = find_fenced_tool(stub)
 
     async def get_tools(self, readonly_context: Any = None) -> list[BaseTool]:
         """Return the tools with prefixed names. Raises UsageError if the fenced tool is not among them."""
         tools = {tool.name: tool for tool in await self._wrapped.get_tools_with_prefix(readonly_context)}
         if self._tool_name not in tools:
-            raise unknown_tool(self._tool_name, tools)
-        tools[self._tool_name] = adk_tool_behind(self._request, tools[self._tool_name])
+            raise build_unknown_tool_error(self._tool_name, tools)
+        tools[self._tool_name] = route_adk_tool(self._stub, tools[self._tool_name])
         return list(tools.values())
 
     async def process_llm_request(self, *, tool_context: Context, llm_request: LlmRequest) -> None:
@@ -210,37 +219,39 @@ async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str,
 
     Raises UsageError, without changing anything, if the end of the remaining events cannot be located in the log.
     """
-    load = partial(runner.session_service.get_session, app_name=runner.app_name, user_id=user_id, session_id=session_id)
-    if (session := await load()) is not None:
+    load_session = partial(
+        runner.session_service.get_session, app_name=runner.app_name, user_id=user_id, session_id=session_id
+    )
+    if (session := await load_session()) is not None:
         invocations = [event.invocation_id for event in session.events]
         if before_invocation_id in invocations:  # otherwise ADK raises its own error
             remaining = session.events[: invocations.index(before_invocation_id)]
-            await restoring.check_rewind(fence, _earlier_history(session, _in_force(remaining)))
+            await restoring.check_rewind(fence, _build_rewind_history(session, _drop_rewound(remaining)))
     await runner.rewind_async(user_id=user_id, session_id=session_id, rewind_before_invocation_id=before_invocation_id)
-    session = await load()
+    session = await load_session()
     assert session is not None
-    return await restoring.rollback_to(fence, _earlier_history(session, _in_force(session.events)))
+    return await restoring.rollback_to(fence, _build_rewind_history(session, _drop_rewound(session.events)))
 
 
-def _earlier_history(session: Session, events: list[Event]) -> History:
-    marks = [at for at, event in enumerate(events) if event.actions.state_delta.get(BOOKMARK)]
-    said = [event for event in events[max(marks, default=0) :] if event.content]
+def _build_rewind_history(session: Session, events: list[Event]) -> History:
+    bookmark_indexes = [index for index, event in enumerate(events) if event.actions.state_delta.get(BOOKMARK)]
+    message_events = [event for event in events[max(bookmark_indexes, default=0) :] if event.content]
     messages: list[Message[Any]] = []
-    for event in said:
+    for event in message_events:
         calls = [AskedCall(call.id or "", call.name or "", {}) for call in event.get_function_calls()]
-        messages.append(Message(_kind_of(event), event, calls))
+        messages.append(Message(_classify_event(event), event, calls))
     # A rewind cuts just before a user message. Add a dummy one, so that trailing unanswered calls are retained.
     if messages and messages[-1].calls:
         messages.append(Message(MessageKind.USER, None))
     # Invocation ids generated by ADK's Runner start with "e-".
-    has_all_calls = all(event.invocation_id.startswith("e-") for event in said)
-    return replace(_history_of(session, events), messages=messages, has_all_calls=has_all_calls)
+    has_all_calls = all(event.invocation_id.startswith("e-") for event in message_events)
+    return replace(_build_history(session, events), messages=messages, has_all_calls=has_all_calls)
 
 
 def conversation_of(session: Session) -> str:
     """Return a session's conversation id. It includes the app and user, since session ids alone are not unique."""
     return "/".join(
-        one.replace("%", "%25").replace("/", "%2F") for one in (session.app_name, session.user_id, session.id)
+        part.replace("%", "%25").replace("/", "%2F") for part in (session.app_name, session.user_id, session.id)
     )
 
 
@@ -256,17 +267,17 @@ async def _unwrap_superseded(hook: Callable[..., Awaitable[Any]], **arguments: A
 def _find_exclusive_run(context: Any) -> ExclusiveRun | None:
     """Accepts a callback context or an invocation context."""
     invocation = context.get_invocation_context() if isinstance(context, Context) else context
-    run: ExclusiveRun | None = getattr(invocation, "_private_metadata", {}).get(_RUN)
+    run: ExclusiveRun | None = getattr(invocation, "_private_metadata", {}).get(_EXCLUSIVE_RUN_KEY)
     return run
 
 
-async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], tool_context: Context) -> Any:
+async def _run_fenced(tool: BaseTool, run: Any, *, args: dict[str, Any], tool_context: Context) -> Any:
     fence: Fence | None = vars(tool_context).get("_fence")
     handler = partial(run, args=args, tool_context=tool_context)
     # The patched tool is shared with a runner that does not use the plugin.
     if fence is None:
         return await handler()
-    identity = partial(_identity_of, tool_context, (tool.name, args))
+    identity = partial(_build_identity, tool_context, (tool.name, args))
     tool_call_id = tool_context.function_call_id or ""
     call = ModelCall(
         identity,
@@ -274,8 +285,8 @@ async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], t
         tool_call_id,
         args,
         tool=fence.tool_of(tool),
-        asks=(Question,),
-        turn=lambda: _turn_of(_in_force(tool_context.session.events), tool_context),
+        asks=(AdkInterrupt,),
+        turn=lambda: _find_turn(_drop_rewound(tool_context.session.events), tool_context),
         exclusive_run=_find_exclusive_run(tool_context),
     )
     try:
@@ -284,134 +295,154 @@ async def _run_in_the_fence(tool: BaseTool, run: Any, *, args: dict[str, Any], t
         return {"error": str(error)}
 
 
-def _identity_of(context: Context, asked: tuple[str, dict[str, Any]]) -> CallIdentity:
+def _build_identity(context: Context, name_and_args: tuple[str, dict[str, Any]]) -> CallIdentity:
     """Identify a call by its session and the model event that requested it.
 
     A tool that needs confirmation or auth returns and is invoked again, so each such interrupt starts a new call.
     """
     conversation = conversation_of(context.session)
-    call_id = context.function_call_id or "none"
-    questions = 0
+    tool_call_id = context.function_call_id or "none"
+    interrupt_count = 0
     for event in reversed(context.session.events):
-        questions += call_id in {**event.actions.requested_tool_confirmations, **event.actions.requested_auth_configs}
-        if same := [(call.name, call.args) for call in event.get_function_calls() if call.id == call_id]:
-            ordinal = same.index(asked) if asked in same else 0
-            return CallIdentity(conversation, f"{event.id} {questions}", call_id, ordinal)
-    return CallIdentity(conversation, context.invocation_id, call_id)
+        interrupt_count += tool_call_id in {
+            **event.actions.requested_tool_confirmations,
+            **event.actions.requested_auth_configs,
+        }
+        if candidates := [(call.name, call.args) for call in event.get_function_calls() if call.id == tool_call_id]:
+            ordinal = candidates.index(name_and_args) if name_and_args in candidates else 0
+            return CallIdentity(conversation, f"{event.id} {interrupt_count}", tool_call_id, ordinal)
+    return CallIdentity(conversation, context.invocation_id, tool_call_id)
 
 
-def _in_force(events: Sequence[Event]) -> list[Event]:
+def _drop_rewound(events: Sequence[Event]) -> list[Event]:
     """Filter out the events discarded by rewinds, which ADK leaves in the session."""
-    kept: list[Event] = []
-    began: dict[str, int] = {}
-    for at, event in enumerate(events):
-        began.setdefault(event.invocation_id, at)
-        if (cut := event.actions.rewind_before_invocation_id) in began:
-            kept = _in_force(events[: began[cut]])
+    retained: list[Event] = []
+    start_by_invocation: dict[str, int] = {}
+    for index, event in enumerate(events):
+        start_by_invocation.setdefault(event.invocation_id, index)
+        if (rewind_target := event.actions.rewind_before_invocation_id) in start_by_invocation:
+            retained = _drop_rewound(events[: start_by_invocation[rewind_target]])
         else:
-            kept.append(event)
-    return kept
+            retained.append(event)
+    return retained
 
 
-def _history_of(
+def _build_history(
     session: Session, events: list[Event], context: Context | None = None, tools: Collection[str] | None = None
 ) -> History:
-    mark = max((at for at, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None)
-    known: list[Any] = _answers_in(events[mark:])
+    bookmark_index = max(
+        (index for index, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None
+    )
+    accounted_for: list[Any] = _list_results(events[bookmark_index:])
     # Calls of agents running in parallel are not missing, even if they have no result yet.
     if context is not None:
-        beside = [one for one in events if one.invocation_id == context.invocation_id and one.branch != context.branch]
-        known += [call for event in beside for call in event.get_function_calls()]
-    read = [event for event in events if _IS_FOR_OTHERS not in (event.custom_metadata or {})]
+        parallel_events = [
+            item for item in events if item.invocation_id == context.invocation_id and item.branch != context.branch
+        ]
+        accounted_for += [call for event in parallel_events for call in event.get_function_calls()]
+    visible_events = [event for event in events if _FOR_OTHER_AGENTS_KEY not in (event.custom_metadata or {})]
     return History(
         conversation_of(session),
-        None if mark is None else events[mark].actions.state_delta[BOOKMARK],
-        [(one.id, one.name) for one in known],
-        [_text_of(part) for event in read if event.content for part in event.content.parts or ()],
+        None if bookmark_index is None else events[bookmark_index].actions.state_delta[BOOKMARK],
+        [(item.id, item.name) for item in accounted_for],
+        [_get_text(part) for event in visible_events if event.content for part in event.content.parts or ()],
         {call.id or "" for event in events for call in event.get_function_calls()},
         tools,
         keeps_ids=False,
-        successes=[call_id for event in events for call_id in (event.custom_metadata or {}).get(_SUCCESSES, ())],
-        turn=_turn_of(events, context),
-        answers_to=lambda tool_call_id: [one.response for one in _answers_in(events[mark:]) if one.id == tool_call_id],
+        successes=[call_id for event in events for call_id in (event.custom_metadata or {}).get(_SUCCESSES_KEY, ())],
+        turn=_find_turn(events, context),
+        answers_to=lambda tool_call_id: [
+            item.response for item in _list_results(events[bookmark_index:]) if item.id == tool_call_id
+        ],
         inserts_earlier_calls=True,
         begins_run=True,  # only a new run adds a message of the user
-        bypassed=_find_denied_calls(events, events[mark:]),
-        list_calls=partial(_list_calls, read, context),
+        bypassed=_find_denied_calls(events, events[bookmark_index:]),
+        list_calls=partial(_list_calls, visible_events, context),
     )
 
 
-def _find_denied_calls(events: Sequence[Event], newest: Sequence[Event]) -> set[str]:
-    refused = {one.id for one in _answers_in(newest) if one.name == _CONFIRMATION and not _is_confirmed(one)}
-    if not refused:
+def _find_denied_calls(events: Sequence[Event], recent_events: Sequence[Event]) -> set[str]:
+    denied_ids = {
+        result.id
+        for result in _list_results(recent_events)
+        if result.name == _CONFIRMATION_TOOL and not _is_confirmed(result)
+    }
+    if not denied_ids:
         return set()
-    questions = [call for event in events for call in event.get_function_calls() if call.id in refused]
-    return {(question.args or {}).get("originalFunctionCall", {}).get("id") for question in questions}
+    confirmations = [call for event in events for call in event.get_function_calls() if call.id in denied_ids]
+    return {(confirmation.args or {}).get("originalFunctionCall", {}).get("id") for confirmation in confirmations}
 
 
 def _is_confirmed(decision: FunctionResponse) -> bool:
     """ADK's web client sends its decision as a JSON text."""
     fields = decision.response or {}
     if isinstance(fields.get("response"), str):
-        fields = object_in(fields["response"]) or {}
+        fields = parse_arguments(fields["response"]) or {}
     return bool(fields.get("confirmed"))
 
 
 def _list_calls(events: Sequence[Event], context: Context | None) -> list[tuple[str, str]]:
     """List (id, tool) for this agent's calls. Other agents' calls reach the model only as text."""
-    own = [event for event in events if context is not None and event.author == context.agent_name]
-    return [(call.id or "", call.name or "") for event in own for call in event.get_function_calls()]
+    agent_events = [event for event in events if context is not None and event.author == context.agent_name]
+    return [(call.id or "", call.name or "") for event in agent_events for call in event.get_function_calls()]
 
 
-def _turn_of(events: Sequence[Event], context: Any) -> Turn | None:
+def _find_turn(events: Sequence[Event], context: Any) -> Turn | None:
     """Accepts a callback context, an invocation context or None."""
     ids = None
     if context is not None:
         options = context.run_config and context.run_config.custom_metadata
         ids = TurnIds.of_run(options, context.invocation_id, _find_exclusive_run(context))
-    messages = [Message(_kind_of(event), event.content.parts or []) for event in events if event.content]
-    return turn_of_messages(messages, _CONTENT, ids)
+    messages = [Message(_classify_event(event), event.content.parts or []) for event in events if event.content]
+    return find_current_turn(messages, _CONTENT_READER, ids)
 
 
-_CONTENT = ContentReader[list[Part]](
-    text=lambda parts: "".join(map(_text_of, parts)),
+_CONTENT_READER = ContentReader[list[Part]](
+    text=lambda parts: "".join(map(_get_text, parts)),
     attachments=lambda parts: [part for part in parts if part.inline_data or part.file_data],
 )
 
 
-def _kind_of(event: Event) -> MessageKind:
-    if event.content is None or {_IS_NOTE, _IS_FOR_OTHERS} & set(event.custom_metadata or ()):
+def _classify_event(event: Event) -> MessageKind:
+    if event.content is None or {_IS_NOTICE_KEY, _FOR_OTHER_AGENTS_KEY} & set(event.custom_metadata or ()):
         return MessageKind.OTHER
-    return _translated(event.content, ()).kind
+    return _wrap_content(event.content, ()).kind
 
 
-def _answers_in(events: Sequence[Event]) -> list[FunctionResponse]:
+def _list_results(events: Sequence[Event]) -> list[FunctionResponse]:
     """Return the tool results, excluding placeholders for aborted or interrupted calls."""
-    answers = [answer for event in events if event.error_code != _ABORTED for answer in event.get_function_responses()]
-    return [answer for answer in answers if answer.response != {"error": history_rules.stand_in()}]
+    results = [
+        result
+        for event in events
+        if event.error_code != _ABORTED_ERROR_CODE
+        for result in event.get_function_responses()
+    ]
+    return [result for result in results if result.response != {"error": history_rules.get_placeholder_result()}]
 
 
-def _unanswered(events: Sequence[Event], context: Context) -> list[AskedCall]:
+def _find_unanswered_calls(events: Sequence[Event], context: Context) -> list[AskedCall]:
     """Return the calls without a result in the agent's last message, if the user has sent a message since.
 
     Otherwise the run is resuming, and ADK retries these calls itself. Long-running calls may still be pending.
     """
-    run = context.get_invocation_context()
-    place = (context.agent_name, run.branch, run.isolation_scope, "model")
-    for at, event in reversed(list(enumerate(events))):
-        if event.content and (event.author, event.branch, event.isolation_scope, event.content.role) == place:
-            later = events[at + 1 :]
+    invocation = context.get_invocation_context()
+    origin = (context.agent_name, invocation.branch, invocation.isolation_scope, "model")
+    for index, event in reversed(list(enumerate(events))):
+        if event.content and (event.author, event.branch, event.isolation_scope, event.content.role) == origin:
+            later_events = events[index + 1 :]
             break
     else:
         return []
-    if not any(said.author == "user" and said.content and not said.get_function_responses() for said in later):
+    if not any(
+        other.author == "user" and other.content and not other.get_function_responses() for other in later_events
+    ):
         return []
-    settled = {answer.id for answer in _answers_in(later)} | set(event.long_running_tool_ids or ())
-    calls = [call for call in event.get_function_calls() if call.id not in settled]
+    excluded_ids = {result.id for result in _list_results(later_events)} | set(event.long_running_tool_ids or ())
+    calls = [call for call in event.get_function_calls() if call.id not in excluded_ids]
     return [AskedCall(call.id or "", call.name or "", call.args or {}) for call in calls]
 
 
-async def _store(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:
+async def _append_event(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:
     """Append an agent event to the session.
 
     Calls and results are marked as thoughts. Otherwise ADK would show them to other agents as user-role text.
@@ -420,31 +451,35 @@ async def _store(content: Content, context: Context, metadata: dict[str, Any] | 
     for part in stored.parts or ():
         if part.function_call or part.function_response:
             part.thought = True
-    run = context.get_invocation_context()
-    place = {"invocation_id": run.invocation_id, "branch": run.branch, "isolation_scope": run.isolation_scope}
-    event = Event(author=context.agent_name, content=stored, custom_metadata=metadata, **place)
-    await run.session_service.append_event(context.session, event)
+    invocation = context.get_invocation_context()
+    origin = {
+        "invocation_id": invocation.invocation_id,
+        "branch": invocation.branch,
+        "isolation_scope": invocation.isolation_scope,
+    }
+    event = Event(author=context.agent_name, content=stored, custom_metadata=metadata, **origin)
+    await invocation.session_service.append_event(context.session, event)
 
 
-async def _tell_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
+async def _notify_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
     """Store a notice about restored calls. It contains no tool output, so it is safe for ADK to quote."""
     if calls:
-        note = history_rules.note_of([call.note for call in calls])
-        await _store(_text("model", note), context, {_IS_FOR_OTHERS: True})
+        notice = history_rules.build_notice([call.note for call in calls])
+        await _append_event(_build_text_content("model", notice), context, {_FOR_OTHER_AGENTS_KEY: True})
 
 
-def _for_this_agent(contents: Sequence[Content], session: Session) -> list[Content]:
+def _prepare_agent_contents(contents: Sequence[Content], session: Session) -> list[Content]:
     """Remove notices meant for other agents, and clear the thought flags set by `_append_event`."""
-    for_others = _stored_texts(session, _IS_FOR_OTHERS)
-    kept = []
+    foreign_notices = _list_tagged_texts(session, _FOR_OTHER_AGENTS_KEY)
+    retained = []
     for content in contents:
         parts = content.parts or []
-        if content.role == "model" and len(parts) == 1 and parts[0].text in for_others:
+        if content.role == "model" and len(parts) == 1 and parts[0].text in foreign_notices:
             continue
         if any(map(_is_hidden, parts)):
             content = Content(role=content.role, parts=[part.model_copy(update={"thought": None}) for part in parts])
-        kept.append(content)
-    return kept
+        retained.append(content)
+    return retained
 
 
 def _is_hidden(part: Part) -> bool:
@@ -452,22 +487,22 @@ def _is_hidden(part: Part) -> bool:
     return bool(part.thought and (is_restored_call or part.function_response))
 
 
-def _text_of(part: Part) -> str:
+def _get_text(part: Part) -> str:
     if part.function_response is None:
         return part.text or ""
     return "\n".join(value for value in (part.function_response.response or {}).values() if isinstance(value, str))
 
 
-def _text(role: str, text: str) -> Content:
+def _build_text_content(role: str, text: str) -> Content:
     return Content(role="user" if role == "user" else "model", parts=[Part(text=text)])
 
 
-def _stored_texts(session: Session, key: str) -> list[str]:
+def _list_tagged_texts(session: Session, key: str) -> list[str]:
     events = [event for event in session.events if key in (event.custom_metadata or {})]
-    return [_text_of(part) for event in events if event.content for part in event.content.parts or ()]
+    return [_get_text(part) for event in events if event.content for part in event.content.parts or ()]
 
 
-def _translated(content: Content, notes: Collection[str]) -> Message[Content]:
+def _wrap_content(content: Content, notices: Collection[str]) -> Message[Content]:
     """Classify ADK content for the ordering rules.
 
     Only texts in `notices`, which the fence stored, are given the user role. The model cannot gain it by imitating one.
@@ -476,17 +511,17 @@ def _translated(content: Content, notes: Collection[str]) -> Message[Content]:
     tool_parts: list[Any] = [part.function_call or part.function_response for part in parts]
     for part in tool_parts:
         if part is not None and history_rules.is_restored_id(part.id):
-            return Message(history_rules.kind_of_restored(part.id), content)
+            return Message(history_rules.classify_restored_id(part.id), content)
     if any(part.function_response for part in parts):
         return Message(MessageKind.ANSWER, content)
     text = (parts[0].text or "") if len(parts) == 1 else ""
-    if text in notes:
-        return Message(MessageKind.NOTE, _text("user", text), note=text)
-    kind = history_rules.kind_of_text(MessageKind.MODEL if content.role == "model" else MessageKind.USER, text)
+    if text in notices:
+        return Message(MessageKind.NOTE, _build_text_content("user", text), note=text)
+    kind = history_rules.classify_text(MessageKind.MODEL if content.role == "model" else MessageKind.USER, text)
     return Message(kind, content, note=text if kind is MessageKind.NOTE else "")
 
 
-def _content_of(message: Message[Content]) -> Content:
+def _unwrap_message(message: Message[Content]) -> Content:
     """Convert a message back to ADK content, attaching its notice.
 
     For a tool result, the notice goes inside the response. Other providers would treat a text part as a user message.
@@ -497,49 +532,53 @@ def _content_of(message: Message[Content]) -> Content:
         return content
     if message.kind is MessageKind.USER:
         return Content(role=content.role, parts=[*parts, Part(text=f"\n\n{message.note}")])
-    at = max(at for at, part in enumerate(parts) if part.function_response)
-    answer: Any = parts[at].function_response
-    with_note = answer.model_copy(update={"response": {**(answer.response or {}), _NOTE_KEY: message.note}})
-    parts[at] = parts[at].model_copy(update={"function_response": with_note})
+    index = max(index for index, part in enumerate(parts) if part.function_response)
+    result: Any = parts[index].function_response
+    with_notice = result.model_copy(update={"response": {**(result.response or {}), _NOTICE_FIELD: message.note}})
+    parts[index] = parts[index].model_copy(update={"function_response": with_notice})
     return Content(role=content.role, parts=parts)
 
 
-async def _answer_to(call: MissedCall, found: Restored, context: Context, tools: Mapping[str, BaseTool]) -> Any:
+async def _restore_result(
+    call: MissedCall, additions: Restored, context: Context, tools: Mapping[str, BaseTool]
+) -> Any:
     if call.error is not None:
         return {"error": str(call.error)}
     try:
-        return await _through_the_hooks(call, tools[call.name], context.get_invocation_context())
+        return await _run_output_hooks(call, tools[call.name], context.get_invocation_context())
     except Exception as error:  # noqa: BLE001 - a callback may raise anything
-        restoring.warn_of_failed_hook(call, error)
-        return found.left_out(call)
+        restoring.warn_hook_failed(call, error)
+        return additions.left_out(call)
 
 
-async def _through_the_hooks(call: MissedCall, tool: BaseTool, run: Any) -> Any:
+async def _run_output_hooks(call: MissedCall, tool: BaseTool, invocation: Any) -> Any:
     """Pass a restored result through the `after_tool_callback` hooks.
 
     As in ADK, plugin hooks run first, and the first hook to return a value wins.
     """
-    given = {"tool": tool, "tool_context": Context(run, function_call_id=call.tool_call_id)}
-    answer = await run.plugin_manager.run_after_tool_callback(tool_args=call.arguments, result=call.answer, **given)
-    for callback in run.agent.canonical_after_tool_callbacks:
-        if answer is not None:
+    hook_kwargs = {"tool": tool, "tool_context": Context(invocation, function_call_id=call.tool_call_id)}
+    result = await invocation.plugin_manager.run_after_tool_callback(
+        tool_args=call.arguments, result=call.answer, **hook_kwargs
+    )
+    for callback in invocation.agent.canonical_after_tool_callbacks:
+        if result is not None:
             break
-        answer = callback(args=call.arguments, tool_response=call.answer, **given)
-        if isawaitable(answer):
-            answer = await answer
-    if answer is None:
+        result = callback(args=call.arguments, tool_response=call.answer, **hook_kwargs)
+        if isawaitable(result):
+            result = await result
+    if result is None:
         return call.answer
-    return answer
+    return result
 
 
-def _contents_for(call: MissedCall, answer: Any) -> list[Content]:
-    asked = FunctionCall(id=call.tool_call_id, name=call.name, args=dict(call.arguments))
+def _build_call_contents(call: MissedCall, result: Any) -> list[Content]:
+    function_call = FunctionCall(id=call.tool_call_id, name=call.name, args=dict(call.arguments))
     return [
-        Content(role="model", parts=[Part(function_call=asked, thought_signature=_SIGNATURE)]),
-        Content(role="user", parts=[_part_for(call.tool_call_id, call.name, answer)]),
+        Content(role="model", parts=[Part(function_call=function_call, thought_signature=_PLACEHOLDER_SIGNATURE)]),
+        Content(role="user", parts=[_build_result_part(call.tool_call_id, call.name, result)]),
     ]
 
 
-def _part_for(tool_call_id: str, name: str, answer: Any) -> Part:
-    response = answer if isinstance(answer, dict) else {"result": answer}
+def _build_result_part(tool_call_id: str, name: str, result: Any) -> Part:
+    response = result if isinstance(result, dict) else {"result": result}
     return Part(function_response=FunctionResponse(id=tool_call_id, name=name, response=response))

@@ -47,13 +47,13 @@ from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, Mod
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import langchain_messages, recorded_answer
 from epochfence.agents.history.langchain_messages import (
-    ANSWERED,
+    FENCED_RESULT,
     NO_FENCED_CALL,
     ModelNodeRun,
-    history_of,
-    messages_of,
+    add_invalid_call_results,
+    build_history,
+    get_messages,
     with_bookmark,
-    with_repairs,
 )
 from epochfence.agents.history.langgraph_streams import hide_from_updates
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
@@ -123,82 +123,82 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[ToolOutput]]
     ) -> ToolOutput:
         """Run a tool call through the fence, or replay the recorded result of a restored call."""
-        if langchain_messages.is_carried(request.state, request.tool_call["id"]):
-            with _Restoring(self._fence, request) as restored:
-                if restored.call is not None:
-                    return await handler(restored.request())
-            return restored.refusal()
+        if langchain_messages.is_replayed_call(request.state, request.tool_call["id"]):
+            with _ResultReplay(self._fence, request) as replay:
+                if replay.call is not None:
+                    return await handler(replay.build_request())
+            return replay.build_placeholder()
 
         async def execute() -> Any:
-            with _counting_tries(request):
-                return _judged(await handler(request), request)
+            with _track_retries(request):
+                return _classify_output(await handler(request), request)
 
-        call = self._call_of(request, self._tool_of(request.tool, "_arun"))
+        call = self._build_model_call(request, self._find_fenced_tool(request.tool, "_arun"))
         try:
-            with _ending_the_run():
-                answer = await self._fence.around(call, execute)
+            with _bubble_up_fatal_errors():
+                output = await self._fence.around(call, execute)
         except NotDone as error:
-            answer = _refusal(request, error)
-        if _ends_the_turn(request):
-            history = history_of(request.state, request.runtime.config)
-            with _ending_the_run():
+            output = _handle_not_done(request, error)
+        if _should_end_turn(request):
+            history = build_history(request.state, request.runtime.config)
+            with _bubble_up_fatal_errors():
                 await restoring.end_turn(self._fence, history, history.bookmark)
-        return _marked(answer, request)
+        return _mark_as_fenced(output, request)
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
         """Sync version of `awrap_tool_call`."""
-        if langchain_messages.is_carried(request.state, request.tool_call["id"]):
-            with _Restoring(self._fence, request) as restored:
-                if restored.call is not None:
-                    return handler(restored.request())
-            return restored.refusal()
+        if langchain_messages.is_replayed_call(request.state, request.tool_call["id"]):
+            with _ResultReplay(self._fence, request) as replay:
+                if replay.call is not None:
+                    return handler(replay.build_request())
+            return replay.build_placeholder()
 
         def execute() -> Any:
-            with _counting_tries(request):
-                return _judged(handler(request), request)
+            with _track_retries(request):
+                return _classify_output(handler(request), request)
 
-        call = self._call_of(request, self._tool_of(request.tool, "_run"))
+        call = self._build_model_call(request, self._find_fenced_tool(request.tool, "_run"))
         try:
-            with _ending_the_run():
-                answer = self._fence.around_blocking(call, execute)
+            with _bubble_up_fatal_errors():
+                output = self._fence.around_blocking(call, execute)
         except NotDone as error:
-            answer = _refusal(request, error)
-        if _ends_the_turn(request):
-            history = history_of(request.state, request.runtime.config)
-            with _ending_the_run():
+            output = _handle_not_done(request, error)
+        if _should_end_turn(request):
+            history = build_history(request.state, request.runtime.config)
+            with _bubble_up_fatal_errors():
                 restoring.end_turn_blocking(self._fence, history, history.bookmark)
-        return _marked(answer, request)
+        return _mark_as_fenced(output, request)
 
     async def arun_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
         """Use instead of `tool.ainvoke(call)` in a custom tool node. Invalid arguments produce an error message."""
         try:
-            return await self.awrap_tool_call(_request_of_node(tool, call, state, config), _ainvoked)
+            return await self.awrap_tool_call(_build_tool_request(tool, call, state, config), _ainvoke_tool)
         except (ToolInvocationError, ValidationError) as error:
-            return _error_message(call, error)
+            return _build_error_message(call, error)
 
     def run_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
         """Sync version of `arun_tool`."""
         try:
-            return self.wrap_tool_call(_request_of_node(tool, call, state, config), _invoked)
+            return self.wrap_tool_call(_build_tool_request(tool, call, state, config), _invoke_tool)
         except (ToolInvocationError, ValidationError) as error:
-            return _error_message(call, error)
+            return _build_error_message(call, error)
 
-    def _tool_of(self, tool: object, method: str) -> FencedTool | None:
+    def _find_fenced_tool(self, tool: object, method: str) -> FencedTool | None:
         """A subclass of BaseTool may have fenced both `_run` and `_arun`. `method` is the one that will be called."""
         return self._fence.tool_of(getattr(tool, method, None)) or self._fence.tool_of(tool)
 
-    def _call_of(self, request: ToolCallRequest, tool: FencedTool | None) -> ModelCall:
-        asked = request.tool_call
-        langchain_messages.record_call(request.runtime.config, asked["id"] or "", asked["name"])
+    def _build_model_call(self, request: ToolCallRequest, tool: FencedTool | None) -> ModelCall:
+        tool_call = request.tool_call
+        langchain_messages.record_call(request.runtime.config, tool_call["id"] or "", tool_call["name"])
         return ModelCall(
-            partial(_identity_of, request),
-            asked["name"],
-            asked["id"] or "",
-            asked["args"],
+            partial(_build_identity, request),
+            tool_call["name"],
+            tool_call["id"] or "",
+            tool_call["args"],
             tool=tool,
             asks=(GraphBubbleUp,),
             rebuild=tuple if _has_artifact(request.tool) else None,
-            turn=partial(langchain_messages.turn_in, request.state, request.runtime.config),
+            turn=partial(langchain_messages.find_turn, request.state, request.runtime.config),
             exclusive_run=langchain_messages.find_exclusive_run(request.runtime.config),
         )
 
@@ -211,51 +211,55 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
         `before_model` is not used, because a run that resumes at the model node skips it.
         """
-        tools = _tools_of(request)
-        ours = self._request(with_repairs(request.state, request.messages), ensure_config(), tools)
-        if ours is None:
+        tools = _index_tools(request)
+        node_run = self._create_node_run(
+            add_invalid_call_results(request.state, request.messages), ensure_config(), tools
+        )
+        if node_run is None:
             return ExtendedModelResponse(await handler(request))
-        with _ending_the_run():
-            ours.accept(await restoring.restored(self._fence, ours.history, self._restore))
-        if carrier := ours.carrier(_ending_tools(tools)):
-            return ExtendedModelResponse(ModelResponse([carrier]))
+        with _bubble_up_fatal_errors():
+            node_run.set_additions(await restoring.restored(self._fence, node_run.history, self._restore))
+        if replay_message := node_run.start_replay(_find_return_direct_tools(tools)):
+            return ExtendedModelResponse(ModelResponse([replay_message]))
         try:
-            response = await handler(request.override(messages=ours.completed(request.messages)))
+            response = await handler(request.override(messages=node_run.build_model_input(request.messages)))
         except Exception as error:
-            if not (_is_bad_request(error) and ours.give_up_restored_calls()):
+            if not (_is_bad_request(error) and node_run.fall_back_to_notice()):
                 raise
-            response = await handler(request.override(messages=ours.completed(request.messages)))
+            response = await handler(request.override(messages=node_run.build_model_input(request.messages)))
         if _is_final(response.result):
-            with _ending_the_run():
+            with _bubble_up_fatal_errors():
                 await restoring.end_turn(
-                    self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result)
+                    self._fence, node_run.history, node_run.additions.bookmark, reply=_get_final_text(response.result)
                 )
-        return _extended(response, ours, request.state)
+        return _extend_response(response, node_run, request.state)
 
     def wrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
     ) -> ExtendedModelResponse[Any]:
         """Sync version of `awrap_model_call`."""
-        tools = _tools_of(request)
-        ours = self._request(with_repairs(request.state, request.messages), ensure_config(), tools)
-        if ours is None:
+        tools = _index_tools(request)
+        node_run = self._create_node_run(
+            add_invalid_call_results(request.state, request.messages), ensure_config(), tools
+        )
+        if node_run is None:
             return ExtendedModelResponse(handler(request))
-        with _ending_the_run():
-            ours.accept(restoring.restored_blocking(self._fence, ours.history, self._restore))
-        if carrier := ours.carrier(_ending_tools(tools)):
-            return ExtendedModelResponse(ModelResponse([carrier]))
+        with _bubble_up_fatal_errors():
+            node_run.set_additions(restoring.restored_blocking(self._fence, node_run.history, self._restore))
+        if replay_message := node_run.start_replay(_find_return_direct_tools(tools)):
+            return ExtendedModelResponse(ModelResponse([replay_message]))
         try:
-            response = handler(request.override(messages=ours.completed(request.messages)))
+            response = handler(request.override(messages=node_run.build_model_input(request.messages)))
         except Exception as error:
-            if not (_is_bad_request(error) and ours.give_up_restored_calls()):
+            if not (_is_bad_request(error) and node_run.fall_back_to_notice()):
                 raise
-            response = handler(request.override(messages=ours.completed(request.messages)))
+            response = handler(request.override(messages=node_run.build_model_input(request.messages)))
         if _is_final(response.result):
-            with _ending_the_run():
+            with _bubble_up_fatal_errors():
                 restoring.end_turn_blocking(
-                    self._fence, ours.history, ours.found.bookmark, reply=_final_text(response.result)
+                    self._fence, node_run.history, node_run.additions.bookmark, reply=_get_final_text(response.result)
                 )
-        return _extended(response, ours, request.state)
+        return _extend_response(response, node_run, request.state)
 
     def model_node(
         self, model: Runnable[Any, Any], *, tools: Collection[str] | None = None
@@ -266,58 +270,62 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         `tools` if `model` is a chain that hides them.
         """
         if tools is None:
-            tools = _tools_bound_to(model)
+            tools = _find_bound_tools(model)
 
-        def update(ours: ModelNodeRun, reply: Any) -> dict[str, Any]:
-            return {"messages": [*ours.finish(), with_bookmark(reply, ours.found.bookmark)]}
+        def build_update(node_run: ModelNodeRun, reply: Any) -> dict[str, Any]:
+            return {"messages": [*node_run.finish(), with_bookmark(reply, node_run.additions.bookmark)]}
 
-        async def ask(state: Any, config: RunnableConfig) -> dict[str, Any]:
-            ours = self._request(state, config, tools)
-            if ours is None:
-                return {"messages": [await model.ainvoke(list(messages_of(state)), config)]}
-            with _ending_the_run():
-                ours.accept(await restoring.restored(self._fence, ours.history, self._restore))
-            if carrier := ours.carrier():
-                return {"messages": [carrier]}
-            reply = await model.ainvoke(ours.completed(messages_of(state)), config)
+        async def call_model(state: Any, config: RunnableConfig) -> dict[str, Any]:
+            node_run = self._create_node_run(state, config, tools)
+            if node_run is None:
+                return {"messages": [await model.ainvoke(list(get_messages(state)), config)]}
+            with _bubble_up_fatal_errors():
+                node_run.set_additions(await restoring.restored(self._fence, node_run.history, self._restore))
+            if replay_message := node_run.start_replay():
+                return {"messages": [replay_message]}
+            reply = await model.ainvoke(node_run.build_model_input(get_messages(state)), config)
             if _is_final([reply]):
-                with _ending_the_run():
-                    await restoring.end_turn(self._fence, ours.history, ours.found.bookmark, reply=_final_text([reply]))
-            return update(ours, reply)
-
-        def ask_blocking(state: Any, config: RunnableConfig) -> dict[str, Any]:
-            ours = self._request(state, config, tools)
-            if ours is None:
-                return {"messages": [model.invoke(list(messages_of(state)), config)]}
-            with _ending_the_run():
-                ours.accept(restoring.restored_blocking(self._fence, ours.history, self._restore))
-            if carrier := ours.carrier():
-                return {"messages": [carrier]}
-            reply = model.invoke(ours.completed(messages_of(state)), config)
-            if _is_final([reply]):
-                with _ending_the_run():
-                    restoring.end_turn_blocking(
-                        self._fence, ours.history, ours.found.bookmark, reply=_final_text([reply])
+                with _bubble_up_fatal_errors():
+                    await restoring.end_turn(
+                        self._fence, node_run.history, node_run.additions.bookmark, reply=_get_final_text([reply])
                     )
-            return update(ours, reply)
+            return build_update(node_run, reply)
 
-        return _ModelNode(ask_blocking, ask, name="model")
+        def call_model_blocking(state: Any, config: RunnableConfig) -> dict[str, Any]:
+            node_run = self._create_node_run(state, config, tools)
+            if node_run is None:
+                return {"messages": [model.invoke(list(get_messages(state)), config)]}
+            with _bubble_up_fatal_errors():
+                node_run.set_additions(restoring.restored_blocking(self._fence, node_run.history, self._restore))
+            if replay_message := node_run.start_replay():
+                return {"messages": [replay_message]}
+            reply = model.invoke(node_run.build_model_input(get_messages(state)), config)
+            if _is_final([reply]):
+                with _bubble_up_fatal_errors():
+                    restoring.end_turn_blocking(
+                        self._fence, node_run.history, node_run.additions.bookmark, reply=_get_final_text([reply])
+                    )
+            return build_update(node_run, reply)
 
-    def _request(self, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> ModelNodeRun | None:
+        return _ModelNode(call_model_blocking, call_model, name="model")
+
+    def _create_node_run(
+        self, state: Any, config: RunnableConfig, tools: Collection[str] | None
+    ) -> ModelNodeRun | None:
         """Return None if there is no history to restore and no turn to record."""
-        if langchain_messages.thread_of(config) is None:
+        if langchain_messages.get_thread_id(config) is None:
             return None
         if self._restore != "nothing":
             return ModelNodeRun(self._fence, state, config, tools)
         if TurnIds.of_run(config.get("configurable"), None):
-            return _OnlyRecordsItsTurn(self._fence, state, config, tools)
+            return _TurnOnlyRun(self._fence, state, config, tools)
         return None
 
 
-class _OnlyRecordsItsTurn(ModelNodeRun):
+class _TurnOnlyRun(ModelNodeRun):
     """Used with `restore="nothing"`: leaves the messages unchanged, but records the turn ids for rollbacks."""
 
-    def completed(self, messages: Sequence[Any]) -> list[Any]:
+    def build_model_input(self, messages: Sequence[Any]) -> list[Any]:
         return list(messages)
 
     def finish(self) -> list[Any]:
@@ -332,14 +340,14 @@ class _ModelNode(RunnableLambda[Any, dict[str, Any]]):
     stream = Runnable.stream
     astream = Runnable.astream
 
-    def invoke(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> dict[str, Any]:
-        update: dict[str, Any] = super().invoke(input, config, **options)
-        hide_from_updates(update["messages"][:-1], messages_of(input), config or {})
+    def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> dict[str, Any]:
+        update: dict[str, Any] = super().invoke(input, config, **kwargs)
+        hide_from_updates(update["messages"][:-1], get_messages(input), config or {})
         return update
 
-    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> dict[str, Any]:
-        update: dict[str, Any] = await super().ainvoke(input, config, **options)
-        hide_from_updates(update["messages"][:-1], messages_of(input), config or {})
+    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> dict[str, Any]:
+        update: dict[str, Any] = await super().ainvoke(input, config, **kwargs)
+        hide_from_updates(update["messages"][:-1], get_messages(input), config or {})
         return update
 
 
@@ -348,32 +356,32 @@ def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTh
 
     Use it only together with FenceMiddleware, which prevents restored calls from running again.
     """
-    made = copy(asking)
-    made.interrupt_on = {
+    clone = copy(asking)
+    clone.interrupt_on = {
         name: {**options, "when": partial(_needs_approval, options.get("when"))}
         for name, options in asking.interrupt_on.items()
     }
-    return made
+    return clone
 
 
 def _needs_approval(when: Callable[[ToolCallRequest], bool] | None, request: ToolCallRequest) -> bool:
-    if langchain_messages.is_carried(request.state, request.tool_call["id"]):
+    if langchain_messages.is_replayed_call(request.state, request.tool_call["id"]):
         return False
     return when is None or when(request)
 
 
 async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
     """Roll back the thread's calls made after a checkpoint from `get_state_history`, and return a report."""
-    return await restoring.rollback_to(fence, history_of(checkpoint.values, checkpoint.config))
+    return await restoring.rollback_to(fence, build_history(checkpoint.values, checkpoint.config))
 
 
 def rollback_to_blocking(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
     """Blocking version of `rollback_to`."""
-    return restoring.rollback_to_blocking(fence, history_of(checkpoint.values, checkpoint.config))
+    return restoring.rollback_to_blocking(fence, build_history(checkpoint.values, checkpoint.config))
 
 
 @contextmanager
-def _ending_the_run() -> Iterator[None]:
+def _bubble_up_fatal_errors() -> Iterator[None]:
     try:
         yield
     except FenceAwayError as error:
@@ -385,81 +393,81 @@ def _ending_the_run() -> Iterator[None]:
 # ---- tool call helpers -----------------------------------------------------------------------------------------------
 
 
-def _identity_of(request: ToolCallRequest) -> CallIdentity:
+def _build_identity(request: ToolCallRequest) -> CallIdentity:
     """Identify a call by its thread, its model message, and its position among calls with the same id."""
-    thread = langchain_messages.thread_of(request.runtime.config)
-    if thread is None:
+    thread_id = langchain_messages.get_thread_id(request.runtime.config)
+    if thread_id is None:
         raise UsageError('give the agent a checkpointer, and its run config={"configurable": {"thread_id": …}}')
-    call_id = request.tool_call["id"]
-    asked = request.tool_call["name"], request.tool_call["args"]
-    messages = messages_of(request.state)
-    for at in reversed(range(len(messages))):
-        message = messages[at]
-        same = [call for call in getattr(message, "tool_calls", ()) if call["id"] == call_id]
-        if isinstance(message, AIMessage) and same:
-            ordinal = next((number for number, call in enumerate(same) if (call["name"], call["args"]) == asked), 0)
-            return CallIdentity(thread, message.id or f"message {at}", call_id or "none", ordinal)
-    raise UsageError(f"no message of the state has a tool call with the id {call_id!r}")
+    tool_call_id = request.tool_call["id"]
+    name_and_args = request.tool_call["name"], request.tool_call["args"]
+    messages = get_messages(request.state)
+    for index in reversed(range(len(messages))):
+        message = messages[index]
+        candidates = [call for call in getattr(message, "tool_calls", ()) if call["id"] == tool_call_id]
+        if isinstance(message, AIMessage) and candidates:
+            ordinal = next((i for i, call in enumerate(candidates) if (call["name"], call["args"]) == name_and_args), 0)
+            return CallIdentity(thread_id, message.id or f"message {index}", tool_call_id or "none", ordinal)
+    raise UsageError(f"no message of the state has a tool call with the id {tool_call_id!r}")
 
 
-class _ToolRestarts(BaseCallbackHandler):
+class _ToolRetryHandler(BaseCallbackHandler):
     """Detects when inner middleware retries a tool, so that its fenced calls are deduplicated across attempts."""
 
     run_inline = True
 
-    def __init__(self, tool_call_id: str | None, step: call_sites.Step) -> None:
+    def __init__(self, tool_call_id: str | None, step: call_sites.StepState) -> None:
         self._tool_call_id = tool_call_id
         self._step = step
         self._has_started = False
 
-    def on_tool_start(self, *args: Any, tool_call_id: str | None = None, **rest: Any) -> None:
+    def on_tool_start(self, *args: Any, tool_call_id: str | None = None, **kwargs: Any) -> None:
         if tool_call_id is None or tool_call_id != self._tool_call_id:
             return
         if self._has_started:
-            self._step.begin_again()
+            self._step.reset_for_retry()
         self._has_started = True
 
-    def on_chat_model_start(self, *args: Any, **rest: Any) -> None:
+    def on_chat_model_start(self, *args: Any, **kwargs: Any) -> None:
         """Do nothing. Without this override, LangChain would stringify a sub-agent's messages for this handler."""
 
 
-_TRIES: ContextVar[BaseCallbackHandler | None] = ContextVar("epochfence_tries", default=None)
-register_configure_hook(_TRIES, inheritable=False)
+_RETRY_HANDLER: ContextVar[BaseCallbackHandler | None] = ContextVar("epochfence_tries", default=None)
+register_configure_hook(_RETRY_HANDLER, inheritable=False)
 
 
 @contextmanager
-def _counting_tries(request: ToolCallRequest) -> Iterator[None]:
-    site = call_sites.current()
+def _track_retries(request: ToolCallRequest) -> Iterator[None]:
+    site = call_sites.get_current_site()
     assert site is not None, "the fence is around this block"
-    token = _TRIES.set(_ToolRestarts(request.tool_call["id"], site.step))
+    token = _RETRY_HANDLER.set(_ToolRetryHandler(request.tool_call["id"], site.step))
     try:
         yield
     finally:
-        _TRIES.reset(token)
+        _RETRY_HANDLER.reset(token)
 
 
-def _ends_the_turn(request: ToolCallRequest) -> bool:
+def _should_end_turn(request: ToolCallRequest) -> bool:
     if not getattr(request.tool, "return_direct", False):
         return False
-    turn = langchain_messages.turn_in(request.state, request.runtime.config)
+    turn = langchain_messages.find_turn(request.state, request.runtime.config)
     return turn is not None and turn.texts() is not None
 
 
-def _request_of_node(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:
+def _build_tool_request(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:
     # `config` is the only ToolRuntime attribute that the fence reads.
     runtime: Any = SimpleNamespace(config=config)
     return ToolCallRequest(tool_call={**call, "type": "tool_call"}, tool=tool, state=state, runtime=runtime)
 
 
-def _invoked(request: Any) -> Any:
+def _invoke_tool(request: Any) -> Any:
     return request.tool.invoke(request.tool_call, request.runtime.config)
 
 
-async def _ainvoked(request: Any) -> Any:
+async def _ainvoke_tool(request: Any) -> Any:
     return await request.tool.ainvoke(request.tool_call, request.runtime.config)
 
 
-def _error_message(call: ToolCall, error: Exception) -> ToolMessage:
+def _build_error_message(call: ToolCall, error: Exception) -> ToolMessage:
     return ToolMessage(str(error), name=call["name"], tool_call_id=call["id"], status="error")
 
 
@@ -467,52 +475,52 @@ def _has_artifact(tool: object) -> bool:
     return getattr(tool, "response_format", None) == "content_and_artifact"
 
 
-def _judged(answer: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
+def _classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
     """Tag output that involved no fenced call, and wrap an error message so that `Fence.around` sees the failure."""
-    site = call_sites.current()
-    if site is not None and not site.asked[-1].requests:
-        for message in _list_tool_messages(answer, request):
+    site = call_sites.get_current_site()
+    if site is not None and not site.model_calls[-1].request_count:
+        for message in _list_tool_messages(output, request):
             message.response_metadata[NO_FENCED_CALL] = True
-    if isinstance(answer, ToolMessage) and answer.status == "error":
-        return ErrorAnswer(answer)
-    return answer
+    if isinstance(output, ToolMessage) and output.status == "error":
+        return ErrorAnswer(output)
+    return output
 
 
-def _marked(answer: ToolOutput, request: ToolCallRequest) -> ToolOutput:
-    for message in _list_tool_messages(answer, request):
-        message.response_metadata[ANSWERED] = True
-    return answer
+def _mark_as_fenced(output: ToolOutput, request: ToolCallRequest) -> ToolOutput:
+    for message in _list_tool_messages(output, request):
+        message.response_metadata[FENCED_RESULT] = True
+    return output
 
 
-def _list_tool_messages(answer: ToolOutput, request: ToolCallRequest) -> list[ToolMessage]:
+def _list_tool_messages(output: ToolOutput, request: ToolCallRequest) -> list[ToolMessage]:
     """Return at most one message: this request's result. A handoff Command also carries older results."""
-    if isinstance(answer, ToolMessage):
-        return [answer]
-    update = getattr(answer, "update", None)
+    if isinstance(output, ToolMessage):
+        return [output]
+    update = getattr(output, "update", None)
     messages = update.get("messages") if isinstance(update, Mapping) else []
     if not isinstance(messages, list):
         messages = [messages]
-    answers = [message for message in messages if isinstance(message, ToolMessage)]
-    return [message for message in answers if message.tool_call_id == request.tool_call["id"]][-1:]
+    tool_messages = [message for message in messages if isinstance(message, ToolMessage)]
+    return [message for message in tool_messages if message.tool_call_id == request.tool_call["id"]][-1:]
 
 
-def _refusal(request: ToolCallRequest, error: NotDone) -> ToolMessage:
+def _handle_not_done(request: ToolCallRequest, error: NotDone) -> ToolMessage:
     """Return an error message for the model, or raise if the call had no effect, so that middleware can retry."""
     cause = error.__cause__
-    if error.is_without_effect and isinstance(cause, Exception) and (failure := _retriable(cause, str(error))):
+    if error.is_without_effect and isinstance(cause, Exception) and (failure := _to_retriable_error(cause, str(error))):
         raise failure from cause
-    return _error_message(request.tool_call, error)
+    return _build_error_message(request.tool_call, error)
 
 
-def _retriable(cause: Exception, text: str) -> Exception | None:
+def _to_retriable_error(cause: Exception, text: str) -> Exception | None:
     """Copy a tool's exception into a class that is also a ToolInvocationError, or return None if that fails.
 
     Retry middleware matches on the original class. If nothing retries, the tool node shows `text` to the model.
     """
     try:
-        own: Any = type(cause)
-        kind = _also_for_the_model(own)
-        failure: Exception = kind.__new__(kind, *cause.args)
+        cause_class: Any = type(cause)
+        error_class = _mix_in_invocation_error(cause_class)
+        failure: Exception = error_class.__new__(error_class, *cause.args)
         vars(failure).update(vars(cause), message=text)
     except TypeError:
         return None
@@ -523,62 +531,62 @@ def _retriable(cause: Exception, text: str) -> Exception | None:
 
 
 @lru_cache(maxsize=256)
-def _also_for_the_model(kind: Any) -> type[Exception]:
-    return type(kind.__name__, (kind, ToolInvocationError), {"__str__": lambda self: self.message})
+def _mix_in_invocation_error(error_class: Any) -> type[Exception]:
+    return type(error_class.__name__, (error_class, ToolInvocationError), {"__str__": lambda self: self.message})
 
 
 # ---- replaying restored calls ----------------------------------------------------------------------------------------
 
 
-class _Restoring:
+class _ResultReplay:
     """Context manager that feeds a recorded result to the inner middleware, logging and suppressing its errors."""
 
     def __init__(self, fence: Fence, request: ToolCallRequest) -> None:
-        self._asked = request
+        self._original_request = request
         self._stack = ExitStack()
-        self.call = langchain_messages.carried_call(fence, request.runtime.config, request.tool_call["id"])
+        self.call = langchain_messages.find_replayed_call(fence, request.runtime.config, request.tool_call["id"])
 
-    def __enter__(self) -> "_Restoring":
+    def __enter__(self) -> "_ResultReplay":
         # Middleware may swap the real tool back in, so it must return the recorded result too.
         if self.call is not None:
-            self._stack.enter_context(recorded_answer.answering(self.call.tool, self.call.answer))
+            self._stack.enter_context(recorded_answer.replay_result(self.call.tool, self.call.answer))
         return self
 
-    def __exit__(self, kind: object, error: BaseException | None, at: object) -> bool:
+    def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> bool:
         self._stack.close()
         if self.call is None or not isinstance(error, Exception):
             return False
-        restoring.warn_of_failed_hook(self.call, error)
+        restoring.warn_hook_failed(self.call, error)
         return True
 
-    def request(self) -> ToolCallRequest:
+    def build_request(self) -> ToolCallRequest:
         """Substitute a stub tool. It accepts any arguments, because the unlogged ones are not available."""
         assert self.call is not None
-        real = self._asked.tool
-        answer = _content_and_artifact(self.call, real)
+        real_tool = self._original_request.tool
+        output = _split_content_and_artifact(self.call, real_tool)
 
-        async def awaited(**arguments: Any) -> Any:
-            return answer
+        async def return_output(**arguments: Any) -> Any:
+            return output
 
-        stand_in = StructuredTool(
+        stub_tool = StructuredTool(
             name=self.call.name,
-            description=getattr(real, "description", ""),
-            metadata=getattr(real, "metadata", None),
-            tags=getattr(real, "tags", None),
+            description=getattr(real_tool, "description", ""),
+            metadata=getattr(real_tool, "metadata", None),
+            tags=getattr(real_tool, "tags", None),
             args_schema={"type": "object", "properties": {}},
             response_format="content_and_artifact",
-            func=lambda **arguments: answer,
-            coroutine=awaited,
+            func=lambda **arguments: output,
+            coroutine=return_output,
         )
-        return self._asked.override(tool=stand_in)
+        return self._original_request.override(tool=stub_tool)
 
-    def refusal(self) -> ToolMessage:
+    def build_placeholder(self) -> ToolMessage:
         """Return a filler for a failed replay. The model node treats it as no result, so the model never sees it."""
-        asked = self._asked.tool_call
-        return ToolMessage("not restored", name=asked["name"], tool_call_id=asked["id"], status="error")
+        tool_call = self._original_request.tool_call
+        return ToolMessage("not restored", name=tool_call["name"], tool_call_id=tool_call["id"], status="error")
 
 
-def _content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
+def _split_content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
     """From a Command, keep only the tool message. Its other updates and its `goto` belong to a finished run."""
     content = call.answer
     artifact = None
@@ -586,7 +594,9 @@ def _content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
         content, artifact = content
     if isinstance(content, Command):
         updated = content.update.get("messages", ()) if isinstance(content.update, Mapping) else ()
-        content = next((one for one in convert_to_messages(updated) if isinstance(one, ToolMessage)), "done")
+        content = next(
+            (message for message in convert_to_messages(updated) if isinstance(message, ToolMessage)), "done"
+        )
     if isinstance(content, ToolMessage):
         content = content.content
     return content, artifact
@@ -595,7 +605,7 @@ def _content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
 # ---- model request helpers -------------------------------------------------------------------------------------------
 
 
-def _tools_of(request: ModelRequest[Any]) -> dict[str, Any]:
+def _index_tools(request: ModelRequest[Any]) -> dict[str, Any]:
     return {tool.name: tool for tool in request.tools if not isinstance(tool, dict)}
 
 
@@ -604,39 +614,39 @@ def _is_final(reply: list[Any]) -> bool:
     return not any(getattr(message, "tool_calls", ()) for message in reply[-1:])
 
 
-def _final_text(reply: list[Any]) -> str:
+def _get_final_text(reply: list[Any]) -> str:
     """Empty if the reply ends with a structured response."""
     return "".join(message.text for message in reply[-1:] if isinstance(message, AIMessage))
 
 
-def _ending_tools(tools: Mapping[str, Any]) -> set[str]:
+def _find_return_direct_tools(tools: Mapping[str, Any]) -> set[str]:
     return {name for name, tool in tools.items() if getattr(tool, "return_direct", False)}
 
 
-def _tools_bound_to(model: object) -> dict[str, Any] | None:
+def _find_bound_tools(model: object) -> dict[str, Any] | None:
     """Return the tools from `bind_tools` by name, in any provider's format, or None if they are not exposed."""
-    left = list(getattr(model, "kwargs", {}).get("tools") or ())
+    pending = list(getattr(model, "kwargs", {}).get("tools") or ())
     tools = {}
-    while left:
-        declared = left.pop()
-        if not isinstance(declared, Mapping):
+    while pending:
+        declaration = pending.pop()
+        if not isinstance(declaration, Mapping):
             return None
-        if "name" in declared:
-            tools[declared["name"]] = declared
-        left += declared.get("function_declarations") or ()
-        left += [declared[key] for key in ("function", "toolSpec") if key in declared]
+        if "name" in declaration:
+            tools[declaration["name"]] = declaration
+        pending += declaration.get("function_declarations") or ()
+        pending += [declaration[key] for key in ("function", "toolSpec") if key in declaration]
     return tools or None
 
 
 def _is_bad_request(error: Exception) -> bool:
     """Detect HTTP 400, with which providers that sign their tool calls reject restored ones."""
-    errors = (error, error.__cause__, getattr(error, "response", None))
-    return any(getattr(one, name, None) == 400 for one in errors for name in ("status_code", "code"))
+    sources = (error, error.__cause__, getattr(error, "response", None))
+    return any(getattr(source, name, None) == 400 for source in sources for name in ("status_code", "code"))
 
 
-def _extended(response: ModelResponse[Any], ours: ModelNodeRun, state: Any) -> ExtendedModelResponse[Any]:
-    bookmark = ours.found.bookmark
-    update = ours.finish()
-    hide_from_updates(update, messages_of(state), get_config())
+def _extend_response(response: ModelResponse[Any], node_run: ModelNodeRun, state: Any) -> ExtendedModelResponse[Any]:
+    bookmark = node_run.additions.bookmark
+    update = node_run.finish()
+    hide_from_updates(update, get_messages(state), get_config())
     result = [*update, *(with_bookmark(message, bookmark) for message in response.result)]
     return ExtendedModelResponse(replace(response, result=result), Command(update={BOOKMARK: bookmark}))

@@ -17,21 +17,21 @@ from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import provider_messages, rules
-from epochfence.agents.history.model_messages import NotDone, no_effect
+from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.history.provider_messages import (
-    CONTENT,
+    CONTENT_READER,
     MessageFormat,
-    content_of,
-    object_in,
-    text_item,
-    text_of,
+    build_text_item,
+    get_content,
+    get_text,
+    parse_arguments,
 )
 from epochfence.agents.history.rules import AskedCall, Message, MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, create_run, turn_of_messages
+from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run, find_current_turn
 from epochfence.agents.restoring import History, Restore, Restored
-from epochfence.agents.values.answers import NOT_STORED, stored_answer
-from epochfence.agents.values.model_arguments import InvalidArgumentsError, validated
-from epochfence.agents.values.serialization import Form
+from epochfence.agents.values.answers import NOT_STORED, serialize_result
+from epochfence.agents.values.model_arguments import InvalidArgumentsError, validate_arguments
+from epochfence.agents.values.serialization import ValueCodec
 from epochfence.calls import TakenBack
 from epochfence.calls.turn_order import TurnId, hash_turn_id
 from epochfence.clients.function_runner import in_thread_of
@@ -46,19 +46,19 @@ _FORMATS: dict[str, MessageFormat] = {
 }
 
 
-def _as_text(name: str, answer: Any) -> str:
+def _render_as_text(name: str, result: Any) -> str:
     """Render a result as the log stores it, so that restored results look the same and excluded fields stay out."""
-    stored, _ = stored_answer(_UNTYPED, answer)
+    stored, _ = serialize_result(_UNTYPED_CODEC, result)
     if NOT_STORED in stored:
         return f"{name} was done. Its answer is left out: {stored[NOT_STORED]}."
     value = stored["returned"]
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, sort_keys=True)
 
 
-_UNTYPED = Form(_as_text, "")
+_UNTYPED_CODEC = ValueCodec(_render_as_text, "")
 
 
-class _Reply(NamedTuple):
+class _ReplyContext(NamedTuple):
     """State shared by the tool calls of one model reply. `messages` is a snapshot taken at the first call."""
 
     response_id: str
@@ -105,7 +105,7 @@ class ToolLoop:
         tools: Iterable[Callable[..., Any]] | Mapping[str, Callable[..., Any]],
         *,
         api: Literal["chat.completions", "responses", "anthropic"] = "chat.completions",
-        render: Callable[[str, Any], str | list[Any]] = _as_text,
+        render: Callable[[str, Any], str | list[Any]] = _render_as_text,
         restore: Restore = "calls",
         turn: TurnId | None = None,
         after: TurnId | None = None,
@@ -125,115 +125,117 @@ class ToolLoop:
         self._tools = tools if isinstance(tools, Mapping) else {tool.__name__: tool for tool in tools}
         self._format = _FORMATS[api]
         self._render = render
-        self._restore = restoring.checked(restore)
-        self._run = create_run(exclusive=exclusive)
-        self._ids = TurnIds.declared(turn, after, self._run)
+        self._restore_mode = restoring.checked(restore)
+        self._exclusive_run = create_exclusive_run(exclusive=exclusive)
+        self._turn_ids = TurnIds.declared(turn, after, self._exclusive_run)
         self._validate = validate
-        self._reply: _Reply | None = None
+        self._cached_reply: _ReplyContext | None = None
         self._open_calls: list[str] = []
         """The tool_call_ids since the last `restore` for which `call` has not returned."""
         self._bookmark: str | None = None
-        self._has_asked = False
-        self._answered: Counter[tuple[str, str]] = Counter()
+        self._has_restored = False
+        self._returned_results: Counter[tuple[str, str]] = Counter()
         """Results returned by `call` since the last `restore`, counted by (tool_call_id, tool name)."""
 
     # ---- before each request ----------------------------------------------------------------------------------------
 
     async def restore(self) -> None:
         """Add missing calls and notices to the messages. Call before each model request. Raises FenceAwayError."""
-        history = self._history()
-        self._add(history, await restoring.restored(self._fence, history, self._restore))
+        history = self._build_history()
+        self._apply_additions(history, await restoring.restored(self._fence, history, self._restore_mode))
 
     def restore_blocking(self) -> None:
         """Blocking version of `restore`."""
-        history = self._history()
-        self._add(history, restoring.restored_blocking(self._fence, history, self._restore))
+        history = self._build_history()
+        self._apply_additions(history, restoring.restored_blocking(self._fence, history, self._restore_mode))
 
-    def _turn_of(self, messages: list[Message[Any]]) -> Turn | None:
-        return turn_of_messages(messages, CONTENT, self._ids)
+    def _find_turn(self, messages: list[Message[Any]]) -> Turn | None:
+        return find_current_turn(messages, CONTENT_READER, self._turn_ids)
 
-    def _history(self, *, is_earlier: bool = False) -> History:
+    def _build_history(self, *, for_rewind: bool = False) -> History:
         """With `for_rewind`, ignore the bookmark, because the application may have truncated the messages."""
-        messages = self._format.read(self._messages)
-        names: dict[str, str] = {}
+        messages = self._format.wrap_all(self._messages)
+        tool_by_id: dict[str, str] = {}
         # Fallback for tool names, in case the provider stores the calls server-side.
-        called = dict(self._answered.keys())
-        answered: Counter[tuple[str, str]] = Counter()
+        executed_tool_by_id = dict(self._returned_results.keys())
+        result_counts: Counter[tuple[str, str]] = Counter()
         for message in messages:
-            names.update((call.tool_call_id, call.name) for call in message.calls)
-            if message.answers is not None and not rules.is_stand_in(text_of(message.item)):
-                answered[message.answers, names.get(message.answers) or called.get(message.answers, "")] += 1
-        if self._has_asked and not is_earlier:
+            tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
+            if message.answers is not None and not rules.is_placeholder_result(get_text(message.item)):
+                result_counts[
+                    message.answers, tool_by_id.get(message.answers) or executed_tool_by_id.get(message.answers, "")
+                ] += 1
+        if self._has_restored and not for_rewind:
             # Count only results from `call`. The application may have inserted its own after a timeout.
-            answered &= self._answered
+            result_counts &= self._returned_results
         return History(
             self._conversation,
-            None if is_earlier else self._bookmark,
-            answered=list(answered.elements()),
-            said=[text_of(message.item) for message in messages if message.kind is not MessageKind.MODEL],
-            tool_call_ids=names,
+            None if for_rewind else self._bookmark,
+            answered=list(result_counts.elements()),
+            said=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
+            tool_call_ids=tool_by_id,
             list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
             tools=self._tools,
-            unanswered=rules.unanswered(messages),
+            unanswered=rules.find_unanswered_calls(messages),
             keeps_ids=False,
-            turn=self._turn_of(messages),
+            turn=self._find_turn(messages),
             inserts_earlier_calls=True,
-            has_answer=partial(self._has_answer, messages),
+            has_answer=partial(self._has_result, messages),
             messages=messages,
-            answers_to=None if self._has_asked else partial(_answers_to, messages),
-            begins_run=not self._has_asked,
-            bypassed=rules.find_unread_answers(messages) - called.keys(),
+            answers_to=None if self._has_restored else partial(_list_results, messages),
+            begins_run=not self._has_restored,
+            bypassed=rules.find_unread_result_ids(messages) - executed_tool_by_id.keys(),
         )
 
-    def _has_answer(self, messages: list[Message[Any]], call: MissedCall) -> bool:
-        def comparable(content: Any) -> Any:
+    def _has_result(self, messages: list[Message[Any]], call: MissedCall) -> bool:
+        def normalize(content: Any) -> Any:
             if isinstance(content, str):
                 return rules.without_notes(content).strip()
-            blocks = [block for block in content or () if rules.HEADING not in str(block)]
+            blocks = [block for block in content or () if rules.NOTICE_HEADER not in str(block)]
             item = {"content": blocks}
-            return blocks if CONTENT.attachments(item) else text_of(item).strip()
+            return blocks if CONTENT_READER.attachments(item) else get_text(item).strip()
 
-        answers = _answers_to(messages, call.tool_call_id)
-        if not call.is_direct or not answers:
+        results = _list_results(messages, call.tool_call_id)
+        if not call.is_direct or not results:
             return False
-        restored = comparable(self._restored_answer(call, Restored()))
-        return all(comparable(answer) == restored for answer in answers)
+        restored = normalize(self._render_restored_result(call, Restored()))
+        return all(normalize(result) == restored for result in results)
 
-    def _add(self, history: History, found: Restored) -> None:
-        self._bookmark = found.bookmark
-        self._has_asked = True
-        self._answered.clear()
+    def _apply_additions(self, history: History, additions: Restored) -> None:
+        self._bookmark = additions.bookmark
+        self._has_restored = True
+        self._returned_results.clear()
         self._open_calls = []
-        self._reply = None
-        if self._restore == "nothing":
+        self._cached_reply = None
+        if self._restore_mode == "nothing":
             return
-        form = self._format
+        message_format = self._format
         added = []
-        for asked, call in reversed(found.for_each(history.unanswered)):
-            text = rules.stand_in() if call is None else self._restored_answer(call, found)
-            added.append(form.answer(asked.tool_call_id, text))
+        for model_call, call in reversed(additions.for_each(history.unanswered)):
+            text = rules.get_placeholder_result() if call is None else self._render_restored_result(call, additions)
+            added.append(message_format.build_result(model_call.tool_call_id, text))
         # A filler assistant message, which some providers require between a tool result and a user message.
-        bridge = text_item("assistant", rules.BRIDGE)
-        if form.needs_bridge and rules.lacks_bridge([*history.messages, *form.read(added)]):
+        bridge = build_text_item("assistant", rules.BRIDGE)
+        if message_format.needs_bridge and rules.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
             added.append(bridge)
-        if found.note:
-            added.append(text_item("user", found.note))
-        for call in found.calls:
-            added.append(form.call(AskedCall(call.tool_call_id, call.name, call.arguments)))
-            added.append(form.answer(call.tool_call_id, self._restored_answer(call, found)))
-        messages = [*history.messages, *form.read(added)]
-        arranged = rules.arranged(messages, form.translated(bridge), text_item)
+        if additions.note:
+            added.append(build_text_item("user", additions.note))
+        for call in additions.calls:
+            added.append(message_format.build_call(AskedCall(call.tool_call_id, call.name, call.arguments)))
+            added.append(message_format.build_result(call.tool_call_id, self._render_restored_result(call, additions)))
+        messages = [*history.messages, *message_format.wrap_all(added)]
+        arranged = rules.arrange_messages(messages, message_format.wrap(bridge), build_text_item)
         if added or arranged != messages:
-            self._messages[:] = form.write(arranged)
+            self._messages[:] = message_format.unwrap_all(arranged)
 
-    def _restored_answer(self, call: MissedCall, found: Restored) -> str | list[Any]:
+    def _render_restored_result(self, call: MissedCall, additions: Restored) -> str | list[Any]:
         if call.error is not None:
             return str(call.error)
         try:
             return self._render(call.name, call.answer)
         except Exception as error:  # noqa: BLE001 - `render` is the program's
-            restoring.warn_of_failed_hook(call, error)
-            return found.left_out(call)
+            restoring.warn_hook_failed(call, error)
+            return additions.left_out(call)
 
     # ---- for each tool call -----------------------------------------------------------------------------------------
 
@@ -243,10 +245,10 @@ class ToolLoop:
         Sync functions run in a thread. Calls with the same ids and arguments at the same position in a turn are
         deduplicated across processes. Raises FenceAwayError, SupersededError, and any exception from an unfenced tool.
         """
-        with self._answering(tool_call_id, name):
+        with self._track_call(tool_call_id, name):
             try:
-                call, function = self._prepared(name, arguments, response_id, tool_call_id)
-                return self._render(name, await self._fence.around(call, partial(_awaited, name, function)))
+                call, function = self._prepare_call(name, arguments, response_id, tool_call_id)
+                return self._render(name, await self._fence.around(call, partial(_run_tool, name, function)))
             except NotDone as error:
                 return str(error)
 
@@ -256,23 +258,23 @@ class ToolLoop:
         """Blocking version of `call`. The tool must be a sync function."""
         if inspect.iscoroutinefunction(self._tools.get(name)):
             raise UsageError(f"{name} is `async def`: write `await loop.call(…)`")
-        with self._answering(tool_call_id, name):
+        with self._track_call(tool_call_id, name):
             try:
-                call, function = self._prepared(name, arguments, response_id, tool_call_id)
+                call, function = self._prepare_call(name, arguments, response_id, tool_call_id)
                 return self._render(name, self._fence.around_blocking(call, function))
             except NotDone as error:
                 return str(error)
 
     @contextmanager
-    def _answering(self, tool_call_id: str, name: str) -> Iterator[None]:
+    def _track_call(self, tool_call_id: str, name: str) -> Iterator[None]:
         """There is deliberately no `finally`: a call that is cancelled or raises stays open."""
         open_calls = self._open_calls
         open_calls.append(tool_call_id)
         yield
         open_calls.remove(tool_call_id)
-        self._answered[tool_call_id or "", name] += 1
+        self._returned_results[tool_call_id or "", name] += 1
 
-    def _prepared(
+    def _prepare_call(
         self, name: str, arguments: str | Mapping[str, Any], response_id: str, tool_call_id: str
     ) -> tuple[ModelCall, Callable[[], Any]]:
         """Return the call's description and the bound function. Raises NotDone for a bad tool name or arguments."""
@@ -280,47 +282,49 @@ class ToolLoop:
             raise UsageError("response_id is empty. If the provider sends none, make a uuid4 for each response")
         function = self._tools.get(name)
         if function is None:
-            raise no_effect(name, None, f"there is no such tool. The tools are: {', '.join(self._tools)}")
-        given = arguments if isinstance(arguments, Mapping) else object_in(arguments)
-        if given is None:
-            raise no_effect(name, None, "its arguments are not a JSON object")
+            raise build_no_effect_error(name, None, f"there is no such tool. The tools are: {', '.join(self._tools)}")
+        raw_arguments = arguments if isinstance(arguments, Mapping) else parse_arguments(arguments)
+        if raw_arguments is None:
+            raise build_no_effect_error(name, None, "its arguments are not a JSON object")
         try:
-            values = validated(function, given, validate=self._validate)
+            values = validate_arguments(function, raw_arguments, validate=self._validate)
         except InvalidArgumentsError as error:
-            raise no_effect(name, None, str(error)) from None
-        reply = self._reply_with(response_id)
+            raise build_no_effect_error(name, None, str(error)) from None
+        reply = self._get_reply_context(response_id)
         call = ModelCall(
             identity=partial(CallIdentity, self._conversation, reply.step, tool_call_id or "none"),
             name=name,
             tool_call_id=tool_call_id or "",
-            arguments=given,
+            arguments=raw_arguments,
             tool=self._fence.tool_of(function),
             turn=lambda: reply.turn,
-            was_unconverted=any(values[key] is not given[key] for key in given),
-            exclusive_run=self._run,
+            was_unconverted=any(values[key] is not raw_arguments[key] for key in raw_arguments),
+            exclusive_run=self._exclusive_run,
         )
         return call, partial(function, **values)
 
-    def _reply_with(self, response_id: str) -> _Reply:
+    def _get_reply_context(self, response_id: str) -> _ReplyContext:
         """Cached, so that the history is parsed only once per reply."""
-        reply = self._reply
-        if reply is None or reply.response_id != response_id or not self._has_only_gained_answers(reply.messages):
-            messages = self._format.read(self._messages)
-            turn = self._turn_of(messages)
-            step = f"{response_id} {self._position(messages, turn)}"
-            reply = self._reply = _Reply(response_id, list(self._messages), turn, step)
+        reply = self._cached_reply
+        if reply is None or reply.response_id != response_id or not self._has_only_new_results(reply.messages):
+            messages = self._format.wrap_all(self._messages)
+            turn = self._find_turn(messages)
+            step = f"{response_id} {self._build_position_key(messages, turn)}"
+            reply = self._cached_reply = _ReplyContext(response_id, list(self._messages), turn, step)
         return reply
 
-    def _has_only_gained_answers(self, before: list[Any]) -> bool:
-        added = self._format.read(self._messages[len(before) :])
-        return self._messages[: len(before)] == before and all(one.kind is MessageKind.ANSWER for one in added)
+    def _has_only_new_results(self, snapshot: list[Any]) -> bool:
+        added = self._format.wrap_all(self._messages[len(snapshot) :])
+        return self._messages[: len(snapshot)] == snapshot and all(
+            message.kind is MessageKind.ANSWER for message in added
+        )
 
-    def _position(self, messages: list[Message[Any]], turn: Turn | None) -> str:
+    def _build_position_key(self, messages: list[Message[Any]], turn: Turn | None) -> str:
         """Identify the latest reply by its turn and sequence number, because some servers send constant ids."""
         kinds = [message.kind for message in messages]
-        if self._ids is not None:
-            request = max((at for at, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
-            return f"{hash_turn_id(self._conversation, self._ids.turn)} {kinds[request:].count(MessageKind.MODEL)}"
+        if self._turn_ids is not None:
+            last_user_index = max((index for index, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
+            return f"{hash_turn_id(self._conversation, self._turn_ids.turn)} {kinds[last_user_index:].count(MessageKind.MODEL)}"
         texts = turn and turn.texts()
         key = texts and texts.without_older().salted(self._conversation).request.key
         return f"{key} {kinds.count(MessageKind.MODEL)}"
@@ -332,43 +336,43 @@ class ToolLoop:
 
         Does nothing if the turn was interrupted during a call. Raises SupersededError.
         """
-        await restoring.end_turn(self._fence, self._ended(), self._bookmark)
+        await restoring.end_turn(self._fence, self._build_end_history(), self._bookmark)
 
     def end_turn_blocking(self) -> None:
         """Blocking version of `end_turn`."""
-        restoring.end_turn_blocking(self._fence, self._ended(), self._bookmark)
+        restoring.end_turn_blocking(self._fence, self._build_end_history(), self._bookmark)
 
-    def _ended(self) -> History:
+    def _build_end_history(self) -> History:
         # A history without a turn makes `end_turn` a no-op.
         if self._open_calls:
             return History(self._conversation)
-        return History(self._conversation, turn=self._turn_of(self._format.read(self._messages)))
+        return History(self._conversation, turn=self._find_turn(self._format.wrap_all(self._messages)))
 
     def _is_exclusive_first_turn(self) -> bool:
         """`after=None` may just mean that it was omitted, so check that the messages contain no model reply."""
-        kinds = [message.kind for message in self._format.read(self._messages)]
-        return self._run is not None and MessageKind.MODEL not in kinds
+        kinds = [message.kind for message in self._format.wrap_all(self._messages)]
+        return self._exclusive_run is not None and MessageKind.MODEL not in kinds
 
     async def rewind(self) -> TakenBack:
         """Roll back the calls made after the turn `after` or, without it, after the end of `messages`.
 
         Raises UsageError, without undoing anything, if that point cannot be located in the log.
         """
-        if self._ids is not None and (self._ids.after is not None or self._is_exclusive_first_turn()):
-            return await self._fence.rollback(self._conversation, after_turn=self._ids.after)
-        return await restoring.rollback_to(self._fence, self._history(is_earlier=True))
+        if self._turn_ids is not None and (self._turn_ids.after is not None or self._is_exclusive_first_turn()):
+            return await self._fence.rollback(self._conversation, after_turn=self._turn_ids.after)
+        return await restoring.rollback_to(self._fence, self._build_history(for_rewind=True))
 
     def rewind_blocking(self) -> TakenBack:
         """Blocking version of `rewind`."""
-        if self._ids is not None and (self._ids.after is not None or self._is_exclusive_first_turn()):
-            return self._fence.rollback_blocking(self._conversation, after_turn=self._ids.after)
-        return restoring.rollback_to_blocking(self._fence, self._history(is_earlier=True))
+        if self._turn_ids is not None and (self._turn_ids.after is not None or self._is_exclusive_first_turn()):
+            return self._fence.rollback_blocking(self._conversation, after_turn=self._turn_ids.after)
+        return restoring.rollback_to_blocking(self._fence, self._build_history(for_rewind=True))
 
 
-def _answers_to(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:
-    return [content_of(message.item) for message in messages if message.answers == tool_call_id]
+def _list_results(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:
+    return [get_content(message.item) for message in messages if message.answers == tool_call_id]
 
 
-async def _awaited(name: str, function: Callable[[], Any]) -> Any:
-    answer = function() if inspect.iscoroutinefunction(function) else await in_thread_of(name, function)
-    return await answer if inspect.isawaitable(answer) else answer
+async def _run_tool(name: str, function: Callable[[], Any]) -> Any:
+    result = function() if inspect.iscoroutinefunction(function) else await in_thread_of(name, function)
+    return await result if inspect.isawaitable(result) else result

@@ -46,10 +46,10 @@ from epochfence.agents.mcp_versions import (
     HandlerResult,
     InputRequiredResult,
     ServerRequestContext,
+    build_protocol_error,
+    get_meta_and_handle,
+    get_subject,
     is_error,
-    protocol_error,
-    sender_of,
-    subject_of,
 )
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.advice.rules import Advice
@@ -67,10 +67,10 @@ with extra("mcp"):
 
 MCP_CONVERSATION = f"{MCP_PREFIX}conversation"
 
-_MOST_BOOKMARKS = 10_000
-_ERRORS_FOR_CLIENTS = {"fastmcp.ToolError", "mcp.ToolError"}
+_MAX_BOOKMARKS = 10_000
+_CLIENT_VISIBLE_ERRORS = {"fastmcp.ToolError", "mcp.ToolError"}
 """Servers never mask the messages of these exceptions."""
-_OWN_TYPES: TypeAdapter[Any] = TypeAdapter(ContentBlock | CallToolResult)
+_MCP_RESULT_ADAPTER: TypeAdapter[Any] = TypeAdapter(ContentBlock | CallToolResult)
 
 
 class FencedTools(Extension):
@@ -85,30 +85,32 @@ class FencedTools(Extension):
         self, params: CallToolRequestParams, ctx: ServerRequestContext[Any, Any], call_next: CallNext
     ) -> HandlerResult:
         """Run a tool call through the fence, and append the conversation's rollback notices to the result."""
-        request = McpToolRequest(self._fence, params.name, *sender_of(ctx))
+        request = McpToolRequest(self._fence, params.name, *get_meta_and_handle(ctx))
         try:
-            result = await request.around(request.call(params.arguments), lambda: call_next(ctx))
+            result = await request.run_fenced(request.to_model_call(params.arguments), lambda: call_next(ctx))
         except NotDone as error:
             result = CallToolResult.model_validate({"content": [{"type": "text", "text": str(error)}], "isError": True})
         if isinstance(result, CallToolResult):
-            return result.model_copy(update={"content": [*result.content, *await request.notes()]})
+            return result.model_copy(update={"content": [*result.content, *await request.fetch_notices()]})
         return result
 
     def add_to(self, server: Any) -> None:
         """Install the fence on a `mcp.server.fastmcp.FastMCP` from mcp 1.x, which does not support extensions."""
         if not IS_VERSION_1:
             raise UsageError("with version 2 of mcp, write MCPServer(…, extensions=[FencedTools(fence)])")
-        inner = server._mcp_server
-        handler = inner.request_handlers[types.CallToolRequest]
-        wrapped: Any = types.ServerResult
+        lowlevel_server = server._mcp_server
+        handler = lowlevel_server.request_handlers[types.CallToolRequest]
+        result_class: Any = types.ServerResult
 
         async def handle(request: types.CallToolRequest) -> Any:
             async def call_next(context: Any) -> Any:
                 return (await handler(request)).root
 
-            return wrapped(await self.intercept_tool_call(request.params, inner.request_context, call_next))
+            return result_class(
+                await self.intercept_tool_call(request.params, lowlevel_server.request_context, call_next)
+            )
 
-        inner.request_handlers[types.CallToolRequest] = handle
+        lowlevel_server.request_handlers[types.CallToolRequest] = handle
 
 
 class AsksClientError(Exception):
@@ -123,27 +125,29 @@ class AsksClientError(Exception):
 class McpToolRequest:
     """A client's `tools/call` request. `request_handle` is any weakly referenceable object unique to the request."""
 
-    _ids: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()
+    _id_by_request: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()
     _bookmarks: ClassVar[WeakKeyDictionary[Fence, BoundedDict[str, str | None]]] = WeakKeyDictionary()
     """The position up to which each conversation was notified. Kept only in memory, so a restart repeats notices."""
 
-    def __init__(self, fence: Fence, name: str, meta: Mapping[str, Any] | None, one: Any) -> None:
+    def __init__(self, fence: Fence, name: str, meta: Mapping[str, Any] | None, request_handle: Any) -> None:
         self._fence = fence
         self._name = name
-        key, conversation = (_text_in(meta, field) for field in (MCP_KEY, MCP_CONVERSATION))
-        self.may_come_again = key is not None
-        user = get_access_token()
-        scope = "mcp" if user is None else f"mcp {user.client_id} {subject_of(user) or ''}"
-        self.identity = CallIdentity(scope, key or self._id_of(one), fence.in_log(name))
+        key, conversation = (_get_meta_string(meta, field) for field in (MCP_KEY, MCP_CONVERSATION))
+        self.has_idempotency_key = key is not None
+        access_token = get_access_token()
+        scope = "mcp" if access_token is None else f"mcp {access_token.client_id} {get_subject(access_token) or ''}"
+        self.identity = CallIdentity(scope, key or self._get_or_create_id(request_handle), fence.in_log(name))
         self.conversation = conversation
-        if conversation is not None and user is not None:
-            self.conversation = conversation_of(conversation, client_id=user.client_id, subject=subject_of(user))
+        if conversation is not None and access_token is not None:
+            self.conversation = conversation_of(
+                conversation, client_id=access_token.client_id, subject=get_subject(access_token)
+            )
 
-    def _id_of(self, one: Any) -> str:
+    def _get_or_create_id(self, request_handle: Any) -> str:
         """Return a generated request id that stays the same across server-side retries."""
-        return self._ids.setdefault(one, call_ids.mint())
+        return self._id_by_request.setdefault(request_handle, call_ids.mint())
 
-    def call(self, arguments: dict[str, Any] | None) -> ModelCall:
+    def to_model_call(self, arguments: dict[str, Any] | None) -> ModelCall:
         """Describe the request for `Fence.around`."""
         return ModelCall(
             lambda: self.identity,
@@ -152,13 +156,13 @@ class McpToolRequest:
             arguments or {},
             tool=self._fence.tool_of(self._name),
             asks=(InputRequiredResult,),
-            undo_if_cancelled=not self.may_come_again,
+            undo_if_cancelled=not self.has_idempotency_key,
             refuse_changes=True,
-            rebuild=_as_returned,
+            rebuild=_rebuild_result,
             conversation=lambda: self.conversation,
         )
 
-    async def around(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
+    async def run_fenced(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Run `handler` in `Fence.around`. An unavailable log raises MCPError instead of producing a tool result."""
         error_texts: list[str] = []
 
@@ -173,23 +177,28 @@ class McpToolRequest:
                 return ErrorAnswer(result)
             return result
 
-        with _as_protocol_error(), _masking_like_server(error_texts):
+        with _convert_to_protocol_errors(), _apply_server_masking(error_texts):
             return await self._fence.around(call, execute)
 
     async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:
         """Run the request with the legacy `Fence.run`, for programs written against 0.2.0."""
-        asks = (AsksClientError, InputRequiredResult)
-        undo = not self.may_come_again
-        with _as_protocol_error(), _masking_like_server([]):
+        interrupt_types = (AsksClientError, InputRequiredResult)
+        undo_if_cancelled = not self.has_idempotency_key
+        with _convert_to_protocol_errors(), _apply_server_masking([]):
             return await self._fence.run(
-                tool, arguments, execute, identity=lambda: self.identity, asks=asks, undo_if_cancelled=undo
+                tool,
+                arguments,
+                execute,
+                identity=lambda: self.identity,
+                asks=interrupt_types,
+                undo_if_cancelled=undo_if_cancelled,
             )
 
-    async def notes(self) -> list[TextContent]:
+    async def fetch_notices(self) -> list[TextContent]:
         """Fetch notices about the conversation's calls that were rolled back since its previous result."""
         if self.conversation is None:
             return []
-        bookmarks = self._bookmarks.setdefault(self._fence, BoundedDict(_MOST_BOOKMARKS))
+        bookmarks = self._bookmarks.setdefault(self._fence, BoundedDict(_MAX_BOOKMARKS))
         try:
             bookmark = bookmarks.get(self.conversation)
             missed = await self._fence.missed(self.conversation, bookmark=bookmark, is_known=lambda *call: True)
@@ -197,7 +206,7 @@ class McpToolRequest:
         except EpochfenceError:
             return []
         bookmarks[self.conversation] = missed.bookmark
-        texts = [news.for_a_tool for news in missed.news if news.audience is Audience.EVERY]
+        texts = [update.for_a_tool for update in missed.news if update.audience is Audience.EVERY]
         return [TextContent(type="text", text=text) for text in texts]
 
 
@@ -207,40 +216,40 @@ def conversation_of(name: str, *, client_id: str, subject: str | None) -> str:
 
 
 @contextmanager
-def _as_protocol_error() -> Iterator[None]:
+def _convert_to_protocol_errors() -> Iterator[None]:
     try:
         yield
     except FenceAwayError as error:
         advice = ADVICE[Advice.DO_NOT_REPEAT]
-        raise protocol_error(f"{error}. It is not known whether the call was done. {advice}") from error
+        raise build_protocol_error(f"{error}. It is not known whether the call was done. {advice}") from error
     except EpochfenceError as error:
-        raise protocol_error(str(error)) from error
+        raise build_protocol_error(str(error)) from error
 
 
 @contextmanager
-def _masking_like_server(error_texts: list[str]) -> Iterator[None]:
+def _apply_server_masking(error_texts: list[str]) -> Iterator[None]:
     """Hide error details in NotDone if the server hides them too, judging by the `error_texts` that it produced."""
     try:
         yield
     except NotDone as error:
-        if _ERRORS_FOR_CLIENTS.isdisjoint(class_names(error.__cause__)):
+        if _CLIENT_VISIBLE_ERRORS.isdisjoint(class_names(error.__cause__)):
             mask_like_server(error, "\n".join(error_texts))
         raise
 
 
-def _text_in(meta: Mapping[str, Any] | None, field: str) -> str | None:
+def _get_meta_string(meta: Mapping[str, Any] | None, field: str) -> str | None:
     value = (meta or {}).get(field)
     if isinstance(value, str) and value:
         return value
     return None
 
 
-def _as_returned(answer: Any) -> Any:
+def _rebuild_result(result: Any) -> Any:
     """Convert stored JSON back to MCP types, such as images, if it round-trips exactly. Other values stay JSON."""
-    if isinstance(answer, list):
-        return [_as_returned(one) for one in answer]
+    if isinstance(result, list):
+        return [_rebuild_result(item) for item in result]
     with suppress(ValidationError):
-        made: BaseModel = _OWN_TYPES.validate_python(answer)
-        if answer in (made.model_dump(mode="json"), made.model_dump(mode="json", by_alias=True)):
-            return made
-    return answer
+        parsed: BaseModel = _MCP_RESULT_ADAPTER.validate_python(result)
+        if result in (parsed.model_dump(mode="json"), parsed.model_dump(mode="json", by_alias=True)):
+            return parsed
+    return result

@@ -16,15 +16,15 @@ with extra("mcp"):
     from mcp.shared import exceptions
 
 
-def require(package: str, installed: str, *, lowest: tuple[int, int]) -> None:
+def require_version(package: str, installed: str, *, minimum: tuple[int, int]) -> None:
     """Raise ImportError if `package` is too old, suggesting the extra of the same name."""
-    if tuple(map(int, re.findall(r"\d+", installed))) < lowest:
+    if tuple(map(int, re.findall(r"\d+", installed))) < minimum:
         problem = f"{package} {installed} is too old for the fence"
         raise ImportError(f"{problem}: this needs the extra `{package}`: {install_command(package)}", name=package)
 
 
-_INSTALLED = version("mcp")
-IS_VERSION_1 = _INSTALLED.startswith("1.")
+_MCP_VERSION = version("mcp")
+IS_VERSION_1 = _MCP_VERSION.startswith("1.")
 
 
 def is_error(result: object) -> bool:
@@ -35,7 +35,7 @@ def is_error(result: object) -> bool:
 
 
 if TYPE_CHECKING or not IS_VERSION_1:
-    require("mcp", _INSTALLED, lowest=(2, 4))
+    require_version("mcp", _MCP_VERSION, minimum=(2, 4))
 
     from mcp.server.context import CallNext as CallNext
     from mcp.server.context import HandlerResult as HandlerResult
@@ -43,20 +43,20 @@ if TYPE_CHECKING or not IS_VERSION_1:
     from mcp.server.extension import Extension as Extension
     from mcp_types import InputRequiredResult as InputRequiredResult
 
-    def protocol_error(message: str) -> Exception:
+    def build_protocol_error(message: str) -> Exception:
         """Build an exception that reaches the client as a JSON-RPC error rather than a tool result."""
         return exceptions.MCPError(types.INTERNAL_ERROR, message)
 
-    def sender_of(context: Any) -> tuple[Mapping[str, Any] | None, object]:
+    def get_meta_and_handle(context: Any) -> tuple[Mapping[str, Any] | None, object]:
         """Return the request's `_meta` and an object that is unique to the request."""
         return context.meta, context.session
 
-    def subject_of(user: AccessToken) -> str | None:
+    def get_subject(token: AccessToken) -> str | None:
         """Return the authenticated user's id."""
-        return user.subject
+        return token.subject
 
 else:
-    require("mcp", _INSTALLED, lowest=(1, 30))
+    require_version("mcp", _MCP_VERSION, minimum=(1, 30))
 
     from mcp.shared.context import RequestContext
 
@@ -67,19 +67,19 @@ else:
     class InputRequiredResult:
         """Placeholder that is never returned: in version 1, a tool awaits client input instead."""
 
-    class _OneRequest:
+    class _RequestHandle:
         """Identifies a request. In version 1, a client's requests share one session, and contexts are unhashable."""
 
-    def protocol_error(message: str) -> Exception:
+    def build_protocol_error(message: str) -> Exception:
         """Build a JSON-RPC error, using the only exception class that version 1 does not turn into a tool result."""
         error = exceptions.UrlElicitationRequiredError([], message)
         error.error = types.ErrorData(code=types.INTERNAL_ERROR, message=message)
         return error
 
-    def sender_of(context: Any) -> tuple[Mapping[str, Any] | None, object]:
+    def get_meta_and_handle(context: Any) -> tuple[Mapping[str, Any] | None, object]:
         """Return the request's `_meta` and an object that is unique to the request."""
-        return dict(context.meta or ()), vars(context).setdefault("_epochfence", _OneRequest())
+        return dict(context.meta or ()), vars(context).setdefault("_epochfence", _RequestHandle())
 
-    def subject_of(user: AccessToken) -> str | None:
+    def get_subject(token: AccessToken) -> str | None:
         """Return the authenticated user's id. FastMCP 3 provides it only in the claims."""
-        return user.subject or (user.claims or {}).get("sub")
+        return token.subject or (token.claims or {}).get("sub")

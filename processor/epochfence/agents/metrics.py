@@ -13,19 +13,21 @@ from epochfence.call_view import State
 from epochfence.calls.monitoring.measurement import OUTCOMES, RECORDERS, Measurement
 
 _PREFIX = "epochfence_agent_"
-_GAUGES_OF_AN_AGENT = {
+_AGENT_GAUGES = {
     "ready": "1 if the fence has read the log and calls can start, otherwise 0.",
     "log_age_seconds": "Time since the fence last knew that it had read the whole log.",
     "running_calls": "Calls that wait or run in this process.",
 }
-_GAUGES_OF_A_TOOL = {
+_TOOL_GAUGES = {
     "pending_undos": "Calls that are being undone, in all replicas.",
     "oldest_pending_undo_age_seconds": "Time for which the oldest pending undo has been pending, or 0.",
     "escalated_calls": "Calls that need an operator, in all replicas.",
 }
 
-_calls = Counter(f"{_PREFIX}calls", "Calls, by what their callers got.", ["agent", "tool", "outcome"], registry=None)
-_overhead = Histogram(
+_call_counter = Counter(
+    f"{_PREFIX}calls", "Calls, by what their callers got.", ["agent", "tool", "outcome"], registry=None
+)
+_overhead_histogram = Histogram(
     f"{_PREFIX}overhead_seconds",
     "Time that the fence adds to a call that succeeds at its first attempt.",
     ["agent", "tool"],
@@ -34,10 +36,10 @@ _overhead = Histogram(
 )
 
 
-def _record(measured: Measurement) -> None:
-    _calls.labels(measured.agent, measured.tool, measured.outcome).inc()
-    if measured.overhead_s is not None:
-        _overhead.labels(measured.agent, measured.tool).observe(measured.overhead_s)
+def _record(measurement: Measurement) -> None:
+    _call_counter.labels(measurement.agent, measurement.tool, measurement.outcome).inc()
+    if measurement.overhead_s is not None:
+        _overhead_histogram.labels(measurement.agent, measurement.tool).observe(measurement.overhead_s)
 
 
 RECORDERS.append(_record)
@@ -62,45 +64,45 @@ class FenceCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics."""
         gauges = {
-            name: GaugeMetricFamily(_PREFIX + name, text, labels=labels)
-            for texts, labels in ((_GAUGES_OF_AN_AGENT, ["agent"]), (_GAUGES_OF_A_TOOL, ["agent", "tool"]))
-            for name, text in texts.items()
+            name: GaugeMetricFamily(_PREFIX + name, help_text, labels=labels)
+            for help_by_name, labels in ((_AGENT_GAUGES, ["agent"]), (_TOOL_GAUGES, ["agent", "tool"]))
+            for name, help_text in help_by_name.items()
         }
-        for agent, fences in _open_fences().items():
-            healths = [fence.health() for fence in fences]
-            gauges["ready"].add_metric([agent], all(health.ready for health in healths))
-            gauges["log_age_seconds"].add_metric([agent], max(health.log_age for health in healths))
-            gauges["running_calls"].add_metric([agent], sum(health.running_calls for health in healths))
-            for tool, ages_s in _ages_s(fences, State.BEING_UNDONE).items():
+        for agent, fences in _group_open_fences().items():
+            health_reports = [fence.health() for fence in fences]
+            gauges["ready"].add_metric([agent], all(health.ready for health in health_reports))
+            gauges["log_age_seconds"].add_metric([agent], max(health.log_age for health in health_reports))
+            gauges["running_calls"].add_metric([agent], sum(health.running_calls for health in health_reports))
+            for tool, ages_s in _collect_call_ages_s(fences, State.BEING_UNDONE).items():
                 gauges["pending_undos"].add_metric([agent, tool], len(ages_s))
                 gauges["oldest_pending_undo_age_seconds"].add_metric([agent, tool], max([0, *ages_s.values()]))
                 for outcome in OUTCOMES:
                     # Create the series at 0, or PromQL's `increase` would miss the first call.
-                    _calls.labels(agent, tool, outcome)
-            for tool, ages_s in _ages_s(fences, State.NEEDS_A_PERSON).items():
+                    _call_counter.labels(agent, tool, outcome)
+            for tool, ages_s in _collect_call_ages_s(fences, State.NEEDS_A_PERSON).items():
                 gauges["escalated_calls"].add_metric([agent, tool], len(ages_s))
         yield from gauges.values()
         # In multiprocess mode, MultiProcessCollector already exports these.
         if "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
-            yield from _calls.collect()
-            yield from _overhead.collect()
+            yield from _call_counter.collect()
+            yield from _overhead_histogram.collect()
 
 
-def _open_fences() -> dict[str, list[Fence]]:
+def _group_open_fences() -> dict[str, list[Fence]]:
     """Group this process's fences by agent name, so that no series is emitted twice."""
     by_name: dict[str, list[Fence]] = {}
     for fence in OPEN_FENCES.copy():
-        if isinstance(fence, Fence) and fence._core.home.is_this_process:
-            by_name.setdefault(fence._core.calls.log.source, []).append(fence)
+        if isinstance(fence, Fence) and fence._bridge.owner.is_this_process:
+            by_name.setdefault(fence._bridge.runtime.log.source, []).append(fence)
     return by_name
 
 
-def _ages_s(fences: list[Fence], state: State) -> dict[str, dict[str, float]]:
+def _collect_call_ages_s(fences: list[Fence], state: State) -> dict[str, dict[str, float]]:
     """Return {tool: {call_id: seconds spent in `state`}}."""
     ages_s: dict[str, dict[str, float]] = {tool: {} for fence in fences for tool in fence.tools}
     for fence in fences:
-        now_ms = fence._core.calls.log.now_ms()
+        now_ms = fence._bridge.runtime.log.now_ms()
         for call in fence._monitor.calls_in_state(state):
-            tool = call.tool.removeprefix(fence._agent)
+            tool = call.tool.removeprefix(fence._agent_prefix)
             ages_s.setdefault(tool, {})[call.call_id] = (now_ms - call.changed_at_ms) / 1000
     return ages_s

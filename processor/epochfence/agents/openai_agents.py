@@ -42,13 +42,13 @@ from weakref import WeakKeyDictionary, finalize
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ModelCall, current_model_call
 from epochfence.agents.fence import Fence
-from epochfence.agents.framework_tools import invoker_of
+from epochfence.agents.framework_tools import find_invoker
 from epochfence.agents.history import openai_agents_items
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
-from epochfence.agents.history.provider_messages import object_in
-from epochfence.agents.history.turns import Turn, TurnIds, create_run
+from epochfence.agents.history.provider_messages import parse_arguments
+from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run
 from epochfence.agents.restoring import History, Restore
-from epochfence.agents.tool_options import FencedTool, tool_of
+from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls import exclusive_runs
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback import TakenBack
@@ -63,36 +63,38 @@ with extra("openai-agents"):
 
 log = Log()
 
-_NOT_ALLOWED = {
+_UNSUPPORTED_OPTIONS = {
     "timeout": "@fenced(timeout=…) has the deadline",
     "timeout_behavior": "@fenced(timeout=…) has the deadline",
     "timeout_error_function": "the fence tells the model what has happened",
     "failure_error_function": "the fence tells the model what has happened",
 }
-_ENCLOSED = "_is_in_a_fence"
+_WRAPPED_MARKER = "_is_in_a_fence"
 
-Scope = Callable[[ToolContext[Any]], str]
+ConversationGetter = Callable[[ToolContext[Any]], str]
 Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
 
-_REQUEST: ContextVar[openai_agents_items.RequestRestorer | None] = ContextVar("epochfence_request", default=None)
+_CURRENT_RESTORER: ContextVar[openai_agents_items.RequestRestorer | None] = ContextVar(
+    "epochfence_request", default=None
+)
 """The restorer of the latest model request, for the tools and hooks that handle the reply."""
 
-_PassesThroughTools: Any = getattr(exceptions, "_HandoffGuardrailConfigError", exceptions.UserError)
+_PropagatingError: Any = getattr(exceptions, "_HandoffGuardrailConfigError", exceptions.UserError)
 
 
-class RunEndsError(FenceAwayError, _PassesThroughTools):
+class RunEndsError(FenceAwayError, _PropagatingError):
     """The log is unavailable, so the run must end.
 
     It derives from the SDK's UserError, because a sub-agent's tool turns other errors into text for the parent model.
     """
 
 
-class SupersededError(exclusive_runs.SupersededError, _PassesThroughTools):
+class SupersededError(exclusive_runs.SupersededError, _PropagatingError):
     """A newer run or a rollback replaced this exclusive run. Propagates through sub-agents like RunEndsError."""
 
 
 @contextmanager
-def _ending_the_run() -> Iterator[None]:
+def _propagate_fatal_errors() -> Iterator[None]:
     try:
         yield
     except FenceAwayError as error:
@@ -105,7 +107,11 @@ def _ending_the_run() -> Iterator[None]:
 
 
 def fenced_tool(
-    function: Callable[..., Any] | FunctionTool, fence: Fence, *, scope: Scope | None = None, **options: Any
+    function: Callable[..., Any] | FunctionTool,
+    fence: Fence,
+    *,
+    scope: ConversationGetter | None = None,
+    **options: Any,
 ) -> FunctionTool:
     """Create a FunctionTool from a `@fenced` function. `options` are passed to `function_tool`.
 
@@ -117,138 +123,140 @@ def fenced_tool(
     if isinstance(function, FunctionTool):
         if options:
             raise UsageError(f"{function.name} is a FunctionTool already: give {', '.join(options)} to function_tool")
-        made = copy.copy(function)
+        sdk_tool = copy.copy(function)
         tool = fence.tool_of(function) or fence.tool_of(getattr(function, "__wrapped__", None))
-        _enclose(made, lambda context: fence, tool, scope)
-        return made
-    for name in _NOT_ALLOWED.keys() & options.keys():
-        raise UsageError(f"a fenced tool takes no {name}: {_NOT_ALLOWED[name]}")
+        _wrap_tool(sdk_tool, lambda context: fence, tool, scope)
+        return sdk_tool
+    for name in _UNSUPPORTED_OPTIONS.keys() & options.keys():
+        raise UsageError(f"a fenced tool takes no {name}: {_UNSUPPORTED_OPTIONS[name]}")
     tool = fence.tool_of(function)
     if tool is None:
         raise UsageError(
             f"{getattr(function, '__name__', function)!r:.60} is not a tool of this fence: Fence.open([…])"
         )
-    made = function_tool(function, failure_error_function=None, **options)
-    _enclose(made, lambda context: fence, tool, scope)
-    return made
+    sdk_tool = function_tool(function, failure_error_function=None, **options)
+    _wrap_tool(sdk_tool, lambda context: fence, tool, scope)
+    return sdk_tool
 
 
-def _enclose(
-    made: FunctionTool,
-    fence_of: Callable[[ToolContext[Any]], Fence | None],
+def _wrap_tool(
+    sdk_tool: FunctionTool,
+    find_fence: Callable[[ToolContext[Any]], Fence | None],
     tool: FencedTool | None,
-    scope: Scope | None,
+    scope: ConversationGetter | None,
 ) -> None:
     """Patch the tool in place so that its calls run through `Fence.around`.
 
     The SDK's own invoker, if any, must stay outermost, because approvals rely on it to check the arguments.
     """
-    holder, name = invoker_of(made)
-    invoke: Invoke = getattr(holder, name)
+    holder, attribute = find_invoker(sdk_tool)
+    invoke: Invoke = getattr(holder, attribute)
 
-    async def enclosed(context: ToolContext[Any], arguments: str) -> Any:
-        fence = fence_of(context)
+    async def invoke_fenced(context: ToolContext[Any], arguments: str) -> Any:
+        fence = find_fence(context)
         if fence is None:
             return await invoke(context, arguments)
-        given = object_in(arguments)
-        if given is None and tool is not None:
-            return f"{made.name} was not done, and had no effect: its arguments are not a JSON object"
-        if restores := _filter_of(context):
-            restores.invoked.add(context.tool_call_id)
+        parsed_arguments = parse_arguments(arguments)
+        if parsed_arguments is None and tool is not None:
+            return f"{sdk_tool.name} was not done, and had no effect: its arguments are not a JSON object"
+        if input_filter := _find_restoring_filter(context):
+            input_filter.invoked_ids.add(context.tool_call_id)
         elif tool is not None:
-            _warn_that_nothing_is_restored()
+            _warn_missing_fenced_run()
         # Cached, because the identity includes the run's request count, which a sub-agent would increase.
-        identity = cache(partial(_identity_of, context, scope))
-        turn = _turn_of(context)
+        identity = cache(partial(_build_identity, context, scope))
+        turn = _find_turn(context)
         call = ModelCall(
             identity,
             context.tool_name,
             context.tool_call_id,
-            given,
+            parsed_arguments,
             tool=tool,
             undo_if_cancelled=True,
             turn=lambda: turn,
             exclusive_run=_find_exclusive_run(context),
         )
         try:
-            with _ending_the_run():
+            with _propagate_fatal_errors():
                 return await fence.around(call, lambda: invoke(context, arguments))
         except NotDone as error:
             return str(error)
         except exceptions.ModelBehaviorError as error:
             if tool is None:
                 raise
-            return f"{made.name} was not done, and had no effect: {error}"
+            return f"{sdk_tool.name} was not done, and had no effect: {error}"
 
-    vars(enclosed).update(getattr(invoke, "__dict__", {}))
-    setattr(holder, name, enclosed)
-    setattr(made, _ENCLOSED, True)
+    vars(invoke_fenced).update(getattr(invoke, "__dict__", {}))
+    setattr(holder, attribute, invoke_fenced)
+    setattr(sdk_tool, _WRAPPED_MARKER, True)
 
 
 @cache
-def _warn_that_nothing_is_restored() -> None:
+def _warn_missing_fenced_run() -> None:
     log.warning(
         "after a crash, the model of this run would not know its newest call, and could make it again",
         what_to_do="Runner.run(…, run_config=fenced_run(fence, conversation))",
     )
 
 
-def _ids_of(context: ToolContext[Any]) -> TurnIds | None:
-    restores = _filter_of(context)
-    return None if restores is None else restores.ids
+def _find_turn_ids(context: ToolContext[Any]) -> TurnIds | None:
+    input_filter = _find_restoring_filter(context)
+    return None if input_filter is None else input_filter.turn_ids
 
 
 def _find_exclusive_run(context: ToolContext[Any]) -> ExclusiveRun | None:
-    ids = _ids_of(context)
-    return None if ids is None else ids.run
+    turn_ids = _find_turn_ids(context)
+    return None if turn_ids is None else turn_ids.run
 
 
-def _turn_of(context: ToolContext[Any]) -> Turn | None:
+def _find_turn(context: ToolContext[Any]) -> Turn | None:
     """Prefer explicit turn ids, because a run resumed after an approval has not made a model request yet."""
-    if ids := _ids_of(context):
-        return Turn(ids)
-    request = _REQUEST.get()
-    return None if request is None else request.turn
+    if turn_ids := _find_turn_ids(context):
+        return Turn(turn_ids)
+    restorer = _CURRENT_RESTORER.get()
+    return None if restorer is None else restorer.turn
 
 
-def _identity_of(context: ToolContext[Any], scope: Scope | None) -> CallIdentity:
+def _build_identity(context: ToolContext[Any], scope: ConversationGetter | None) -> CallIdentity:
     """Identify a call by conversation, model response, tool_call_id and position among identical calls.
 
     The SDK provides no response id here, so one is derived from the run's input, its request count and the call.
     """
-    group = None
+    group_id = None
     if context.run_config is not None:
-        group = context.run_config.group_id
-    where: str | None
-    where = scope(context) if scope else group or getattr(get_current_trace(), "group_id", None)
-    if not where:
+        group_id = context.run_config.group_id
+    conversation: str | None
+    conversation = scope(context) if scope else group_id or getattr(get_current_trace(), "group_id", None)
+    if not conversation:
         raise UsageError("name the conversation, which is the group_id: Runner.run(…, run_config=fenced_run(fence, …))")
-    said = json.dumps([context.turn_input, context.tool_name, context.tool_arguments], sort_keys=True, default=repr)
-    if ids := _ids_of(context):
-        said += json.dumps(ids.turn)
-    response = f"{hashlib.sha256(said.encode()).hexdigest()} {context.usage.requests}"
-    identity = CallIdentity(where, response, context.tool_call_id)
-    return replace(identity, ordinal=_ordinal_of(context, identity))
+    digest_input = json.dumps(
+        [context.turn_input, context.tool_name, context.tool_arguments], sort_keys=True, default=repr
+    )
+    if turn_ids := _find_turn_ids(context):
+        digest_input += json.dumps(turn_ids.turn)
+    response_key = f"{hashlib.sha256(digest_input.encode()).hexdigest()} {context.usage.requests}"
+    identity = CallIdentity(conversation, response_key, context.tool_call_id)
+    return replace(identity, ordinal=_assign_ordinal(context, identity))
 
 
 _ORDINALS: WeakKeyDictionary[ToolContext[Any], int] = WeakKeyDictionary()
-_EQUAL_CALLS: dict[int, Counter[CallIdentity]] = {}
+_CALL_COUNTS_BY_RUN: dict[int, Counter[CallIdentity]] = {}
 """Keyed by the id() of the run's usage object."""
 
 
-def _ordinal_of(context: ToolContext[Any], identity: CallIdentity) -> int:
+def _assign_ordinal(context: ToolContext[Any], identity: CallIdentity) -> int:
     """Return the call's position among identical calls in its run. A retry gets the same position.
 
     Parallel sub-agents (`Agent.as_tool`) can make identical calls, and the SDK does not say which one is calling. The
     usage object identifies the run, since it is shared only by a run and its sub-agents.
     """
     if context not in _ORDINALS:
-        run = id(context.usage)
-        if run not in _EQUAL_CALLS:
-            _EQUAL_CALLS[run] = Counter()
-            finalize(context.usage, _EQUAL_CALLS.pop, run)
-        _ORDINALS[context] = _EQUAL_CALLS[run][identity]
-        _EQUAL_CALLS[run][identity] += 1
+        run_key = id(context.usage)
+        if run_key not in _CALL_COUNTS_BY_RUN:
+            _CALL_COUNTS_BY_RUN[run_key] = Counter()
+            finalize(context.usage, _CALL_COUNTS_BY_RUN.pop, run_key)
+        _ORDINALS[context] = _CALL_COUNTS_BY_RUN[run_key][identity]
+        _CALL_COUNTS_BY_RUN[run_key][identity] += 1
     return _ORDINALS[context]
 
 
@@ -283,10 +291,10 @@ def fenced_run(
         raise UsageError("the id of the conversation is empty")
     if options.setdefault("group_id", conversation) != conversation:
         raise UsageError("the conversation is the run's group_id: leave group_id out")
-    then = options.pop("call_model_input_filter", None)
-    ids = TurnIds.declared(turn, after, create_run(exclusive=exclusive))
-    restores = _RestoringFilter(fence, conversation, session, restoring.checked(restore), ids, then)
-    return RunConfig(call_model_input_filter=restores, **options)
+    user_filter = options.pop("call_model_input_filter", None)
+    turn_ids = TurnIds.declared(turn, after, create_exclusive_run(exclusive=exclusive))
+    input_filter = _RestoringFilter(fence, conversation, session, restoring.checked(restore), turn_ids, user_filter)
+    return RunConfig(call_model_input_filter=input_filter, **options)
 
 
 async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> TakenBack:
@@ -294,8 +302,10 @@ async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> 
 
     Raises UsageError, without undoing anything, if the end of `items` cannot be located in the log.
     """
-    whole = openai_agents_items.with_additions(items, await openai_agents_items.stored_additions(fence, conversation))
-    return await restoring.rollback_to(fence, openai_agents_items.earlier_history(conversation, whole))
+    full_history = openai_agents_items.insert_additions(
+        items, await openai_agents_items.load_additions(fence, conversation)
+    )
+    return await restoring.rollback_to(fence, openai_agents_items.build_rewind_history(conversation, full_history))
 
 
 @dataclass(frozen=True)
@@ -306,39 +316,39 @@ class _RestoringFilter:
     conversation: str
     session: Session | None
     restore: Restore
-    ids: TurnIds | None
-    then: Callable[[CallModelData[Any]], Any] | None
-    invoked: set[str] = field(default_factory=set, compare=False)
+    turn_ids: TurnIds | None
+    user_filter: Callable[[CallModelData[Any]], Any] | None
+    invoked_ids: set[str] = field(default_factory=set, compare=False)
     """The tool_call_ids whose tools were called since the last request. A rejected call is not among them."""
 
     async def __call__(self, data: CallModelData[Any]) -> ModelInputData:
         for tool in data.agent.tools:
-            if isinstance(tool, FunctionTool) and not hasattr(tool, _ENCLOSED):
-                _enclose_if_needed(tool, is_exclusive=self.ids is not None and self.ids.run is not None)
-        model_data = replace(data.model_data, input=await self._restored(data))
-        if self.then is None:
+            if isinstance(tool, FunctionTool) and not hasattr(tool, _WRAPPED_MARKER):
+                _wrap_tool_if_needed(tool, is_exclusive=self.turn_ids is not None and self.turn_ids.run is not None)
+        model_data = replace(data.model_data, input=await self._restore_input(data))
+        if self.user_filter is None:
             return model_data
-        answer = self.then(replace(data, model_data=model_data))
-        if isawaitable(answer):
-            return await answer
-        return answer
+        result = self.user_filter(replace(data, model_data=model_data))
+        if isawaitable(result):
+            return await result
+        return result
 
-    async def _restored(self, data: CallModelData[Any]) -> list[Any]:
-        restorer = openai_agents_items.RequestRestorer(self.fence, self.conversation, self.session, data, self.ids)
-        with _ending_the_run():
+    async def _restore_input(self, data: CallModelData[Any]) -> list[Any]:
+        restorer = openai_agents_items.RequestRestorer(self.fence, self.conversation, self.session, data, self.turn_ids)
+        with _propagate_fatal_errors():
             if self.restore == "nothing":
-                _REQUEST.set(None)
+                _CURRENT_RESTORER.set(None)
                 await restoring.restored(self.fence, History(self.conversation, turn=restorer.turn), "nothing")
                 return data.model_data.input
-            _REQUEST.set(restorer)
-            _watch_final_output(data.agent)
-            items = await restorer.request(self.restore, self.invoked)
+            _CURRENT_RESTORER.set(restorer)
+            _install_end_hook(data.agent)
+            items = await restorer.build_input(self.restore, self.invoked_ids)
         if current_model_call() is None:
-            self.invoked.difference_update(item.get("call_id") for item in items)
+            self.invoked_ids.difference_update(item.get("call_id") for item in items)
         return items
 
 
-def _watch_final_output(agent: Agent[Any]) -> None:
+def _install_end_hook(agent: Agent[Any]) -> None:
     """Patch the agent's `on_end` hook in place, because RunConfig has no hook for the end of a run."""
     if agent.hooks is None:
         agent.hooks = AgentHooks()
@@ -346,36 +356,38 @@ def _watch_final_output(agent: Agent[Any]) -> None:
         vars(agent.hooks)["on_end"] = partial(_end_turn, agent.hooks.on_end)
 
 
-async def _end_turn(own_hook: Callable[..., Awaitable[None]], context: Any, agent: Agent[Any], output: Any) -> None:
-    await own_hook(context, agent, output)
-    request = _REQUEST.get()
-    if request is not None:
-        with _ending_the_run():
-            await request.end_turn(output if isinstance(output, str) else "")
+async def _end_turn(
+    original_hook: Callable[..., Awaitable[None]], context: Any, agent: Agent[Any], output: Any
+) -> None:
+    await original_hook(context, agent, output)
+    restorer = _CURRENT_RESTORER.get()
+    if restorer is not None:
+        with _propagate_fatal_errors():
+            await restorer.end_turn(output if isinstance(output, str) else "")
 
 
-def _enclose_if_needed(tool: FunctionTool, *, is_exclusive: bool) -> None:
+def _wrap_tool_if_needed(tool: FunctionTool, *, is_exclusive: bool) -> None:
     """Wrap a tool that was not passed through `fenced_tool`, if the fence needs to see its calls.
 
     A fenced tool needs a call identity. A sub-agent inherits the filter but needs a separate history. In an exclusive
     run, every tool is wrapped, since any of them might start a sub-agent.
     """
-    fenced = tool_of(tool)
+    fenced = find_fenced_tool(tool)
     if fenced is not None or tool._is_agent_tool:
-        _enclose(tool, _find_fence, fenced, None)
+        _wrap_tool(tool, _find_fence, fenced, None)
     elif is_exclusive:
-        _enclose(tool, lambda context: _find_fence(context) if _find_exclusive_run(context) else None, None, None)
+        _wrap_tool(tool, lambda context: _find_fence(context) if _find_exclusive_run(context) else None, None, None)
 
 
 def _find_fence(context: ToolContext[Any]) -> Fence | None:
-    restores = _filter_of(context)
-    return None if restores is None else restores.fence
+    input_filter = _find_restoring_filter(context)
+    return None if input_filter is None else input_filter.fence
 
 
-def _filter_of(context: ToolContext[Any]) -> _RestoringFilter | None:
-    found = None
+def _find_restoring_filter(context: ToolContext[Any]) -> _RestoringFilter | None:
+    input_filter = None
     if context.run_config is not None:
-        found = context.run_config.call_model_input_filter
-    if not isinstance(found, _RestoringFilter):
+        input_filter = context.run_config.call_model_input_filter
+    if not isinstance(input_filter, _RestoringFilter):
         return None
-    return found
+    return input_filter

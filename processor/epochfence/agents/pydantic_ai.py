@@ -37,14 +37,14 @@ from pydantic import TypeAdapter
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
 from epochfence.agents.fence import Fence
-from epochfence.agents.framework_tools import FENCED_AS, requested, unknown_tool
+from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
 from epochfence.agents.history import recorded_answer
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, is_exclusive, turn_of_messages
+from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, is_exclusive
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
-from epochfence.agents.tool_options import FencedTool, tool_of
+from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
@@ -79,21 +79,21 @@ with extra("pydantic-ai"):
     from pydantic_ai.tools import ToolDefinition
     from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
 
-_ADDED = "epochfence_restored"
-_NOTE = "epochfence_note"
+_RESTORED_KEY = "epochfence_restored"
+_NOTICE_KEY = "epochfence_note"
 """Response metadata: the notice that the model saw before this response."""
-_IN_PLACE = "epochfence_in_place"
+_FILLED_RESULTS_KEY = "epochfence_in_place"
 """Metadata on a new message: the results that were inserted into an older message."""
-_SUCCESSES = "epochfence_successes"
+_SUCCESSES_KEY = "epochfence_successes"
 """Response metadata: the call_ids of its calls that were restored as successful.
 
 The bookmark is not enough, because the framework merges consecutive requests and drops their metadata.
 """
-_NOTE_KEY = "note_from_the_program"
-_ASKS = (ApprovalRequired, CallDeferred)
-_FOR_THE_FRAMEWORK = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
-_RETURNED: TypeAdapter[Any] = TypeAdapter(ToolReturn)
-_CONTENT: TypeAdapter[Any] = TypeAdapter(ToolReturnContent)
+_NOTICE_FIELD = "note_from_the_program"
+_INTERRUPT_TYPES = (ApprovalRequired, CallDeferred)
+_CONTROL_FLOW_ERRORS = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
+_TOOL_RETURN_ADAPTER: TypeAdapter[Any] = TypeAdapter(ToolReturn)
+_CONTENT_ADAPTER: TypeAdapter[Any] = TypeAdapter(ToolReturnContent)
 
 
 class FenceCapability(AbstractCapability[Any]):
@@ -105,7 +105,7 @@ class FenceCapability(AbstractCapability[Any]):
     To identify a run's turn, set both `turn` and `after`, and optionally `exclusive`, in its `metadata`.
     """
 
-    _run: ExclusiveRun | None = None
+    _exclusive_run: ExclusiveRun | None = None
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         self._fence = fence
@@ -119,60 +119,62 @@ class FenceCapability(AbstractCapability[Any]):
         """Return a stateful copy for an exclusive run (one that a newer run supersedes), otherwise `self`."""
         if not is_exclusive(ctx.metadata):
             return self
-        own = copy(self)
-        own._run = ExclusiveRun()
-        return own
+        clone = copy(self)
+        clone._exclusive_run = ExclusiveRun()
+        return clone
 
-    def _read_ids(self, ctx: RunContext[Any]) -> TurnIds | None:
-        return TurnIds.of_run(ctx.metadata, ctx.run_id, self._run)
+    def _get_turn_ids(self, ctx: RunContext[Any]) -> TurnIds | None:
+        return TurnIds.of_run(ctx.metadata, ctx.run_id, self._exclusive_run)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
         """Allow a new prompt after a crash in a fenced tool.
 
         The framework rejects a prompt that follows unanswered calls, unless their response is marked as interrupted.
         """
-        if await self._follows_a_crash(ctx):
+        if await self._is_prompt_after_crash(ctx):
             ctx.messages[-1] = replace(ctx.messages[-1], state="interrupted")
         return await handler()
 
-    async def _follows_a_crash(self, ctx: RunContext[Any]) -> bool:
+    async def _is_prompt_after_crash(self, ctx: RunContext[Any]) -> bool:
         """Whether a new prompt follows a response with a call that may have had an effect."""
         if self._restore == "nothing" or ctx.prompt is None or ctx.conversation_id is None:
             return False
-        unanswered = _unanswered(ctx.messages[-1:])
+        unanswered = _find_unanswered_calls(ctx.messages[-1:])
         if not unanswered:
             return False
         calls = await self._fence.calls_of(ctx.conversation_id)
-        standing = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
-        return any(history_rules.is_same_call(asked, logged) for asked in unanswered for logged in standing)
+        calls_in_effect = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
+        return any(
+            history_rules.is_same_call(model_call, logged) for model_call in unanswered for logged in calls_in_effect
+        )
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
     ) -> Any:
         """Run a tool call through the fence, unless a recorded result is being replayed."""
-        if recorded_answer.RECORDED.get() is not None:
+        if recorded_answer.RECORDED_RESULT.get() is not None:
             return await handler(args)
-        tool = self._fence.tool_of(_function_of(ctx, call.tool_name))
-        identity = partial(_identity_of, ctx, call)
-        earlier = partial(_released_identities, ctx, call)
+        tool = self._fence.tool_of(_get_function_or_name(ctx, call.tool_name))
+        identity = partial(_build_identity, ctx, call)
+        legacy_identities = partial(_list_legacy_identities, ctx, call)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
-        asked = ModelCall(
-            (lambda: _of_renamed(identity())) if is_renamed else identity,
+        model_call = ModelCall(
+            (lambda: _to_renamed_identity(identity())) if is_renamed else identity,
             call.tool_name,
             call.tool_call_id,
             args,
             tool=tool,
-            asks=_ASKS,
-            rebuild=_as_returned,
-            earlier=(lambda: map(_of_renamed, earlier())) if is_renamed else earlier,
+            asks=_INTERRUPT_TYPES,
+            rebuild=_rebuild_result,
+            earlier=(lambda: map(_to_renamed_identity, legacy_identities())) if is_renamed else legacy_identities,
             conversation=lambda: ctx.conversation_id,
-            turn=lambda: _turn_of(ctx.messages, self._read_ids(ctx)),
-            exclusive_run=self._run,
+            turn=lambda: _find_turn(ctx.messages, self._get_turn_ids(ctx)),
+            exclusive_run=self._exclusive_run,
         )
         try:
-            return await self._fence.around(asked, lambda: handler(args))
+            return await self._fence.around(model_call, lambda: handler(args))
         except NotDone as error:
-            if error.is_without_effect and isinstance(error.__cause__, _FOR_THE_FRAMEWORK):
+            if error.is_without_effect and isinstance(error.__cause__, _CONTROL_FLOW_ERRORS):
                 raise error.__cause__ from None
             raise ToolFailed(str(error)) from error.__cause__
 
@@ -180,86 +182,90 @@ class FenceCapability(AbstractCapability[Any]):
         self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any
     ) -> ModelResponse:
         """Restore the history, then call the model. This hook runs before history processors trim the messages."""
-        newest = ctx.messages[-1]
+        last_message = ctx.messages[-1]
         # The model is continuing a paused response.
-        if not isinstance(newest, ModelRequest):
+        if not isinstance(last_message, ModelRequest):
             return await handler(request_context)
-        _put_back_answers(ctx.messages, request_context)
-        _put_back_notes(ctx.messages, request_context)
+        _reapply_results(ctx.messages, request_context)
+        _reapply_notices(ctx.messages, request_context)
         tools = {tool.name for tool in request_context.model_request_parameters.function_tools}
-        history = _history_of(ctx.conversation_id, ctx.messages, tools, self._read_ids(ctx))
+        history = _build_history(ctx.conversation_id, ctx.messages, tools, self._get_turn_ids(ctx))
         # If the last response came from another run, this is the run's first model request.
-        if ctx.messages[_newest_response(ctx.messages)].run_id != ctx.run_id:
-            history = replace(history, answers_to=partial(_answers_to, ctx.messages), begins_run=True)
-        found = await restoring.restored(self._fence, history, self._restore)
+        if ctx.messages[_find_last_response_index(ctx.messages)].run_id != ctx.run_id:
+            history = replace(history, answers_to=partial(_list_results, ctx.messages), begins_run=True)
+        additions = await restoring.restored(self._fence, history, self._restore)
 
-        in_place = await self._answer_in_place(history.unanswered, found, ctx, request_context)
-        earlier: list[ModelMessage] = []
-        added: list[ModelMessage] = []
-        for call in found.calls:
-            messages = earlier if call.is_earlier else added
-            messages += _messages_for(call, await self._answer_to(call, found, ctx), ctx, newest.instructions)
-        if earlier:
-            _insert_before_prompt(earlier, ctx, request_context)
-        if found.note:
-            _add_note(len(ctx.messages) - 1, found.note, ctx.messages, request_context)
-        request_context.messages = [*request_context.messages, *added]
-        ctx.messages.extend(added)
-        _store(BOOKMARK, found.bookmark, ctx.messages[-1])
-        _store(_IN_PLACE, in_place, ctx.messages[-1])
+        filled_results = await self._fill_in_results(history.unanswered, additions, ctx, request_context)
+        before_prompt: list[ModelMessage] = []
+        after_prompt: list[ModelMessage] = []
+        for call in additions.calls:
+            messages = before_prompt if call.is_earlier else after_prompt
+            messages += _build_call_messages(
+                call, await self._restore_result(call, additions, ctx), ctx, last_message.instructions
+            )
+        if before_prompt:
+            _insert_before_prompt(before_prompt, ctx, request_context)
+        if additions.note:
+            _add_notice(len(ctx.messages) - 1, additions.note, ctx.messages, request_context)
+        request_context.messages = [*request_context.messages, *after_prompt]
+        ctx.messages.extend(after_prompt)
+        _set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
+        _set_metadata(_FILLED_RESULTS_KEY, filled_results, ctx.messages[-1])
 
         # A UI adapter sends the response's metadata to the browser, but not restored messages. If there are any, a
         # bookmark on the response would wrongly mark the browser's history as up to date.
-        has_added = any(one.run_id == ctx.run_id and _ADDED in (one.metadata or {}) for one in ctx.messages)
+        has_restored = any(
+            message.run_id == ctx.run_id and _RESTORED_KEY in (message.metadata or {}) for message in ctx.messages
+        )
         response: ModelResponse = await handler(request_context)
-        _store(_NOTE, found.note, response)
-        _store(_IN_PLACE, in_place, response)
-        if not has_added:
-            _store(BOOKMARK, found.bookmark, response)
+        _set_metadata(_NOTICE_KEY, additions.note, response)
+        _set_metadata(_FILLED_RESULTS_KEY, filled_results, response)
+        if not has_restored:
+            _set_metadata(BOOKMARK, additions.bookmark, response)
         if self._restore != "nothing" and _is_final(response, request_context):
-            await restoring.end_turn(self._fence, history, found.bookmark, reply=response.text or "")
+            await restoring.end_turn(self._fence, history, additions.bookmark, reply=response.text or "")
         return response
 
-    async def _answer_in_place(
-        self, unanswered: Sequence[AskedCall], found: Restored, ctx: RunContext[Any], request: ModelRequestContext
+    async def _fill_in_results(
+        self, unanswered: Sequence[AskedCall], additions: Restored, ctx: RunContext[Any], request: ModelRequestContext
     ) -> str | None:
         """If a lost result was recovered, complete the last response's open calls and return their results as JSON."""
-        if not found.in_place:
+        if not additions.in_place:
             return None
-        answers = []
-        for asked, call in found.for_each(unanswered):
+        results = []
+        for model_call, call in additions.for_each(unanswered):
             if call is None:
-                text = history_rules.stand_in()
-                answers.append(ToolReturnPart(asked.name, text, asked.tool_call_id, outcome="interrupted"))
+                text = history_rules.get_placeholder_result()
+                results.append(ToolReturnPart(model_call.name, text, model_call.tool_call_id, outcome="interrupted"))
             else:
-                answers.append(await self._answer_to(call, found, ctx))
-        at = _newest_response(ctx.messages)
-        _insert_answers(at, answers, ctx.messages, request)
-        response = replace(ctx.messages[at])
-        _store_successes(found.in_place, response)
-        _exchange(at, response, ctx.messages, request)
-        for_a_browser = [replace(answer, metadata=None) for answer in answers]
-        return ModelMessagesTypeAdapter.dump_json([ModelRequest(for_a_browser)]).decode()
+                results.append(await self._restore_result(call, additions, ctx))
+        index = _find_last_response_index(ctx.messages)
+        _insert_results(index, results, ctx.messages, request)
+        response = replace(ctx.messages[index])
+        _store_successes(additions.in_place, response)
+        _replace_message(index, response, ctx.messages, request)
+        without_metadata = [replace(result, metadata=None) for result in results]
+        return ModelMessagesTypeAdapter.dump_json([ModelRequest(without_metadata)]).decode()
 
-    async def _answer_to(self, call: MissedCall, found: Restored, ctx: RunContext[Any]) -> ToolReturnPart:
+    async def _restore_result(self, call: MissedCall, additions: Restored, ctx: RunContext[Any]) -> ToolReturnPart:
         """Build a restored call's result. `ToolReturn.content` is merged in, to keep it out of the user role."""
-        part = partial(ToolReturnPart, call.name, tool_call_id=call.tool_call_id)
+        make_part = partial(ToolReturnPart, call.name, tool_call_id=call.tool_call_id)
         if call.error is not None:
-            return part(str(call.error), outcome="failed")
-        tool = self._fence.tool_of(_shown_function_of(ctx, call.name))
+            return make_part(str(call.error), outcome="failed")
+        tool = self._fence.tool_of(_find_tool_function(ctx, call.name))
         # If the name now refers to a different function, replaying would actually execute it.
         if tool is None or tool.name != call.tool:
-            return part(found.left_out(call))
+            return make_part(additions.left_out(call))
         try:
-            answer = await _through_the_hooks(call, ctx)
+            result = await _replay_through_hooks(call, ctx)
         except Exception as error:  # noqa: BLE001 - a hook may raise anything
-            restoring.warn_of_failed_hook(call, error)
-            return part(found.left_out(call))
-        if not isinstance(answer, ToolReturn):
-            return part(answer)
-        if not answer.content:
-            return part(answer.return_value, metadata=answer.metadata)
-        return part([*_items_of(answer.return_value), *_items_of(answer.content)], metadata=answer.metadata)
+            restoring.warn_hook_failed(call, error)
+            return make_part(additions.left_out(call))
+        if not isinstance(result, ToolReturn):
+            return make_part(result)
+        if not result.content:
+            return make_part(result.return_value, metadata=result.metadata)
+        return make_part([*_to_list(result.return_value), *_to_list(result.content)], metadata=result.metadata)
 
 
 @dataclass
@@ -267,19 +273,19 @@ class FencedToolset(WrapperToolset[Any]):
     """Returned by `fenced(name=…)(toolset)`. Fences the named tool and passes the others through."""
 
     tool_name: str
-    request: Callable[..., Awaitable[Any]]
+    stub: Callable[..., Awaitable[Any]]
 
     @property
     def __fenced__(self) -> FencedTool | None:
-        return tool_of(self.request)
+        return find_fenced_tool(self.stub)
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         """Return the tools, tagging the fenced one in its metadata. Raises UsageError if it is missing."""
         tools = dict(await self.wrapped.get_tools(ctx))
         if self.tool_name not in tools:
-            raise unknown_tool(self.tool_name, tools)
+            raise build_unknown_tool_error(self.tool_name, tools)
         tool = tools[self.tool_name]
-        metadata = {**(tool.tool_def.metadata or {}), FENCED_AS: self.tool_name}
+        metadata = {**(tool.tool_def.metadata or {}), FENCED_NAME_KEY: self.tool_name}
         tools[self.tool_name] = replace(tool, tool_def=replace(tool.tool_def, metadata=metadata))
         return tools
 
@@ -293,7 +299,7 @@ class FencedToolset(WrapperToolset[Any]):
 
         if name != self.tool_name:
             return await send(tool_args)
-        return await requested(self.request, tool_args, send)
+        return await call_fenced_stub(self.stub, tool_args, send)
 
 
 async def rollback_to(
@@ -303,147 +309,155 @@ async def rollback_to(
 
     Raises UsageError, without undoing anything, if the end of `messages` cannot be located in the log.
     """
-    named = conversation_id or next((one.conversation_id for one in reversed(messages) if one.conversation_id), None)
-    marked = max((at for at, one in enumerate(messages) if (one.metadata or {}).get(BOOKMARK)), default=0)
-    since = [translated for message in messages[marked:] for translated in _translated(message)]
-    return await restoring.rollback_to(fence, replace(_history_of(named, messages), messages=since))
+    conversation = conversation_id or next(
+        (message.conversation_id for message in reversed(messages) if message.conversation_id), None
+    )
+    bookmark_index = max(
+        (index for index, message in enumerate(messages) if (message.metadata or {}).get(BOOKMARK)), default=0
+    )
+    recent_messages = [wrapped for message in messages[bookmark_index:] for wrapped in _wrap_message(message)]
+    return await restoring.rollback_to(fence, replace(_build_history(conversation, messages), messages=recent_messages))
 
 
-def _as_returned(answer: Any) -> Any:
+def _rebuild_result(result: Any) -> Any:
     """Convert stored JSON back to the framework's result types, such as images. Other values stay JSON."""
-    if isinstance(answer, dict) and answer.get("kind") == "tool-return" and "return_value" in answer:
-        return _RETURNED.validate_python(answer)
-    return _CONTENT.validate_python(answer)
+    if isinstance(result, dict) and result.get("kind") == "tool-return" and "return_value" in result:
+        return _TOOL_RETURN_ADAPTER.validate_python(result)
+    return _CONTENT_ADAPTER.validate_python(result)
 
 
 # ---- identity -------------------------------------------------------------------------------------------------------
 
 
-def _function_of(ctx: RunContext[Any], name: str) -> object:
-    return _shown_function_of(ctx, name) or name
+def _get_function_or_name(ctx: RunContext[Any], name: str) -> object:
+    return _find_tool_function(ctx, name) or name
 
 
-def _shown_function_of(ctx: RunContext[Any], name: str) -> object:
+def _find_tool_function(ctx: RunContext[Any], name: str) -> object:
     """Return a tool's underlying function, its name if a FencedToolset tagged it, or None."""
     tool: Any = (getattr(ctx.tool_manager, "tools", None) or {}).get(name)
-    if tool is not None and FENCED_AS in (tool.tool_def.metadata or {}):
-        return tool.tool_def.metadata[FENCED_AS]
+    if tool is not None and FENCED_NAME_KEY in (tool.tool_def.metadata or {}):
+        return tool.tool_def.metadata[FENCED_NAME_KEY]
     while hasattr(tool, "source_tool"):
         tool = tool.source_tool
     schema = getattr(getattr(tool, "call_func", None), "__self__", None)
     return getattr(schema, "function", None)
 
 
-def _of_renamed(identity: CallIdentity) -> CallIdentity:
+def _to_renamed_identity(identity: CallIdentity) -> CallIdentity:
     """Preserve the call_ids of 0.2.0, which treated a renamed tool as a function called inside an unfenced tool."""
     return CallIdentity(identity.call_id, "beside", "inside")
 
 
-def _identity_of(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
+def _build_identity(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
     """Identify a call by its conversation, its model response, and its position among calls with the same id.
 
     A response is normally identified by its timestamp. One without a run_id comes from a browser or the application and
     gets a new timestamp on every load, so its position and the preceding user prompt are used instead.
     """
-    at, response, ordinal = _response_with(ctx, call)
-    step = _time_of(response)
-    if not _is_from_a_run(response):
-        before = ctx.messages[:at]
-        prompts = [part for message in before for part in message.parts if isinstance(part, UserPromptPart)]
-        words = hashlib.sha256(json.dumps([_text_of(part) for part in prompts[-1:]]).encode()).hexdigest()[:32]
-        step = f"response {sum(isinstance(message, ModelResponse) for message in before)} {words}"
+    index, response, ordinal = _locate_call(ctx, call)
+    step = _build_timestamp_key(response)
+    if not _has_run_id(response):
+        preceding = ctx.messages[:index]
+        prompts = [part for message in preceding for part in message.parts if isinstance(part, UserPromptPart)]
+        prompt_digest = hashlib.sha256(
+            json.dumps([_get_prompt_text(part) for part in prompts[-1:]]).encode()
+        ).hexdigest()[:32]
+        step = f"response {sum(isinstance(message, ModelResponse) for message in preceding)} {prompt_digest}"
     return CallIdentity(ctx.conversation_id or "", step, call.tool_call_id, ordinal)
 
 
-def _released_identities(ctx: RunContext[Any], call: ToolCallPart) -> list[CallIdentity]:
+def _list_legacy_identities(ctx: RunContext[Any], call: ToolCallPart) -> list[CallIdentity]:
     """Version 0.2.0 identified every response by its timestamp."""
-    _, response, ordinal = _response_with(ctx, call)
-    identity = CallIdentity(ctx.conversation_id or "", _time_of(response), call.tool_call_id, ordinal)
-    if _is_from_a_run(response):
+    _, response, ordinal = _locate_call(ctx, call)
+    identity = CallIdentity(ctx.conversation_id or "", _build_timestamp_key(response), call.tool_call_id, ordinal)
+    if _has_run_id(response):
         return []
     return [identity]
 
 
-def _is_from_a_run(response: ModelResponse) -> bool:
+def _has_run_id(response: ModelResponse) -> bool:
     return response.run_id is not None
 
 
-def _time_of(response: ModelResponse) -> str:
+def _build_timestamp_key(response: ModelResponse) -> str:
     return f"{response.timestamp.isoformat()} {response.provider_response_id or ''}"
 
 
-def _response_with(ctx: RunContext[Any], call: ToolCallPart) -> tuple[int, ModelResponse, int]:
+def _locate_call(ctx: RunContext[Any], call: ToolCallPart) -> tuple[int, ModelResponse, int]:
     """Return (message index, response, position among the response's calls with the same id)."""
-    for at in reversed(range(len(ctx.messages))):
-        if isinstance(message := ctx.messages[at], ModelResponse):
-            same = [part for part in message.tool_calls if part.tool_call_id == call.tool_call_id]
-            if same:
-                return at, message, next((number for number, part in enumerate(same) if part.args == call.args), 0)
+    for index in reversed(range(len(ctx.messages))):
+        if isinstance(message := ctx.messages[index], ModelResponse):
+            candidates = [part for part in message.tool_calls if part.tool_call_id == call.tool_call_id]
+            if candidates:
+                return index, message, next((i for i, part in enumerate(candidates) if part.args == call.args), 0)
     raise UsageError(f"no message of the run has a tool call with the id {call.tool_call_id!r}")
 
 
 # ---- reading the history ---------------------------------------------------------------------------------------------
 
 
-def _history_of(
+def _build_history(
     conversation: str | None,
     messages: Sequence[ModelMessage],
     tools: Collection[str] | None = None,
     ids: TurnIds | None = None,
 ) -> History:
-    marks = [(at, mark) for at, one in enumerate(messages) if (mark := (one.metadata or {}).get(BOOKMARK))]
-    at, bookmark = marks[-1] if marks else (-1, None)
-    parts = [part for message in messages[at + 1 :] for part in message.parts]
-    answered = [(part.tool_call_id, part.tool_name or "") for part in parts if _is_answer(part)]
-    said = [text for message in messages for part in message.parts for text in _texts_in(part)]
+    bookmarks = [
+        (index, mark) for index, message in enumerate(messages) if (mark := (message.metadata or {}).get(BOOKMARK))
+    ]
+    index, bookmark = bookmarks[-1] if bookmarks else (-1, None)
+    parts = [part for message in messages[index + 1 :] for part in message.parts]
+    answered = [(part.tool_call_id, part.tool_name or "") for part in parts if _is_result(part)]
+    texts = [text for message in messages for part in message.parts for text in _list_texts(part)]
     calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
-    used = {call.tool_call_id for call in calls}
-    successes = [call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES, ())]
+    used_ids = {call.tool_call_id for call in calls}
+    successes = [call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES_KEY, ())]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
     return History(
         conversation,
         bookmark,
         answered,
-        said,
-        used,
+        texts,
+        used_ids,
         tools,
-        _unanswered(messages),
+        _find_unanswered_calls(messages),
         successes=successes,
-        turn=_turn_of(messages, ids),
+        turn=_find_turn(messages, ids),
         inserts_earlier_calls=ends_with_prompt,
         bypassed={part.tool_call_id for part in parts if isinstance(part, ToolReturnPart) and part.outcome == "denied"},
         list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
     )
 
 
-def _turn_of(messages: Sequence[ModelMessage], ids: TurnIds | None) -> Turn | None:
-    translated = [part for message in messages for part in _translated(message)]
-    return turn_of_messages(translated, ContentReader(_said_in, _attachments_of), ids)
+def _find_turn(messages: Sequence[ModelMessage], ids: TurnIds | None) -> Turn | None:
+    wrapped = [part for message in messages for part in _wrap_message(message)]
+    return find_current_turn(wrapped, ContentReader(_get_text, _list_attachments), ids)
 
 
-def _said_in(item: ModelResponse | UserPromptPart) -> str:
-    return _text_of(item) if isinstance(item, UserPromptPart) else item.text or ""
+def _get_text(item: ModelResponse | UserPromptPart) -> str:
+    return _get_prompt_text(item) if isinstance(item, UserPromptPart) else item.text or ""
 
 
-def _attachments_of(part: UserPromptPart) -> list[Any]:
-    return [item for item in _items_of(part.content) if not isinstance(item, str | CachePoint)]
+def _list_attachments(part: UserPromptPart) -> list[Any]:
+    return [item for item in _to_list(part.content) if not isinstance(item, str | CachePoint)]
 
 
-def _answers_to(messages: Sequence[ModelMessage], tool_call_id: str) -> list[Any]:
-    answers = [part for message in messages for part in message.parts if _is_answer(part)]
-    return [answer.content for answer in answers if answer.tool_call_id == tool_call_id]
+def _list_results(messages: Sequence[ModelMessage], tool_call_id: str) -> list[Any]:
+    results = [part for message in messages for part in message.parts if _is_result(part)]
+    return [result.content for result in results if result.tool_call_id == tool_call_id]
 
 
-def _translated(message: ModelMessage) -> list[Message[Any]]:
+def _wrap_message(message: ModelMessage) -> list[Message[Any]]:
     """Convert a response, or each part of a request, to the framework-independent `Message`."""
     if isinstance(message, ModelResponse):
-        kind = MessageKind.RESTORED if _ADDED in (message.metadata or {}) else MessageKind.MODEL
+        kind = MessageKind.RESTORED if _RESTORED_KEY in (message.metadata or {}) else MessageKind.MODEL
         calls = [AskedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
         return [Message(kind, message, calls)]
     parts: list[Message[Any]] = []
     for part in message.parts:
         if isinstance(part, UserPromptPart):
-            parts.append(Message(history_rules.kind_of_text(MessageKind.USER, _text_of(part)), part))
+            parts.append(Message(history_rules.classify_text(MessageKind.USER, _get_prompt_text(part)), part))
         elif isinstance(part, ToolReturnPart | RetryPromptPart):
             parts.append(Message(MessageKind.ANSWER, part, answers=part.tool_call_id))
         else:
@@ -452,48 +466,50 @@ def _translated(message: ModelMessage) -> list[Message[Any]]:
 
 
 def _is_final(response: ModelResponse, request_context: ModelRequestContext) -> bool:
-    outputs = {tool.name for tool in request_context.model_request_parameters.output_tools}
-    return all(call.tool_name in outputs for call in response.tool_calls)
+    output_tools = {tool.name for tool in request_context.model_request_parameters.output_tools}
+    return all(call.tool_name in output_tools for call in response.tool_calls)
 
 
-def _is_answer(part: Any) -> TypeGuard[ToolReturnPart | RetryPromptPart]:
-    return isinstance(part, ToolReturnPart | RetryPromptPart) and not _is_stand_in(part)
+def _is_result(part: Any) -> TypeGuard[ToolReturnPart | RetryPromptPart]:
+    return isinstance(part, ToolReturnPart | RetryPromptPart) and not _is_placeholder(part)
 
 
-def _is_stand_in(part: Any) -> bool:
+def _is_placeholder(part: Any) -> bool:
     """Detect the result generated for an interrupted call, which says nothing about the call's effect."""
     return isinstance(part, ToolReturnPart) and part.outcome == "interrupted"
 
 
-def _exchange(at: int, new: ModelMessage, messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+def _replace_message(
+    index: int, new: ModelMessage, messages: list[ModelMessage], request_context: ModelRequestContext
+) -> None:
     """Replace `messages[index]` in both the run's history and the outgoing request."""
-    old = messages[at]
-    messages[at] = new
+    old = messages[index]
+    messages[index] = new
     request_context.messages = [new if message is old else message for message in request_context.messages]
 
 
-def _store(name: str, value: object, message: ModelMessage) -> None:
+def _set_metadata(name: str, value: object, message: ModelMessage) -> None:
     if value:
         message.metadata = {**(message.metadata or {}), name: value}
 
 
-def _texts_in(part: Any) -> list[str]:
+def _list_texts(part: Any) -> list[str]:
     """Return the part's strings that could contain a notice."""
     if not isinstance(part, UserPromptPart | ToolReturnPart | RetryPromptPart):
         return []
     content = part.content
     if isinstance(content, dict):
-        content = content.get(_NOTE_KEY)
-    return [item for item in _items_of(content) if isinstance(item, str)]
+        content = content.get(_NOTICE_FIELD)
+    return [item for item in _to_list(content) if isinstance(item, str)]
 
 
-def _items_of(content: Any) -> list[Any]:
+def _to_list(content: Any) -> list[Any]:
     if isinstance(content, list | tuple):
         return list(content)
     return [content]
 
 
-def _text_of(part: UserPromptPart) -> str:
+def _get_prompt_text(part: UserPromptPart) -> str:
     if isinstance(part.content, str):
         return part.content
     return "\n".join(item for item in part.content if isinstance(item, str))
@@ -502,57 +518,57 @@ def _text_of(part: UserPromptPart) -> str:
 # ---- filling in lost results -----------------------------------------------------------------------------------------
 
 
-def _newest_response(messages: Sequence[ModelMessage]) -> int:
-    return max((at for at, message in enumerate(messages) if isinstance(message, ModelResponse)), default=0)
+def _find_last_response_index(messages: Sequence[ModelMessage]) -> int:
+    return max((index for index, message in enumerate(messages) if isinstance(message, ModelResponse)), default=0)
 
 
-def _unanswered(messages: Sequence[ModelMessage]) -> list[AskedCall]:
+def _find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[AskedCall]:
     """Return the last response's calls that have no result. The model has already seen placeholders for older ones."""
     calls = []
-    for message in messages[_newest_response(messages) :]:
+    for message in messages[_find_last_response_index(messages) :]:
         for part in message.parts:
             if isinstance(part, ToolCallPart):
                 calls.append(AskedCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
-            elif _is_answer(part):
+            elif _is_result(part):
                 answered = next((call for call in calls if call.tool_call_id == part.tool_call_id), None)
                 calls = [call for call in calls if call is not answered]
     return calls
 
 
-def _insert_answers(
-    response_at: int, answers: Sequence[Any], messages: list[ModelMessage], request_context: ModelRequestContext
+def _insert_results(
+    response_index: int, results: Sequence[Any], messages: list[ModelMessage], request_context: ModelRequestContext
 ) -> None:
     """Add results to the request that follows a response, after its existing results, and drop its placeholders."""
-    request = messages[response_at + 1]
+    request = messages[response_index + 1]
     assert isinstance(request, ModelRequest)
-    parts = [part for part in request.parts if not _is_stand_in(part)]
-    end = max((at + 1 for at, part in enumerate(parts) if _is_answer(part)), default=0)
-    parts[end:end] = answers
-    _exchange(response_at + 1, replace(request, parts=parts), messages, request_context)
+    parts = [part for part in request.parts if not _is_placeholder(part)]
+    end = max((index + 1 for index, part in enumerate(parts) if _is_result(part)), default=0)
+    parts[end:end] = results
+    _replace_message(response_index + 1, replace(request, parts=parts), messages, request_context)
 
 
-def _put_back_answers(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+def _reapply_results(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
     """Reinsert filled-in results from metadata.
 
     Browsers, and applications that store only `new_messages()`, do not persist edits to older messages.
     """
-    for at, message in enumerate(messages):
-        stored = (message.metadata or {}).get(_IN_PLACE)
+    for index, message in enumerate(messages):
+        stored = (message.metadata or {}).get(_FILLED_RESULTS_KEY)
         if not isinstance(stored, str):
             continue
         requests = ModelMessagesTypeAdapter.validate_json(stored)
         # A message from a browser is untrusted, and could contain the URL of a private file.
         if message.run_id is None:
             requests = sanitize_messages(requests)
-        answers = [part for request in requests for part in request.parts if isinstance(part, ToolReturnPart)]
-        ids = [answer.tool_call_id for answer in answers]
-        asking = [earlier for earlier in range(at) if _has_call(messages[earlier], ids)]
+        results = [part for request in requests for part in request.parts if isinstance(part, ToolReturnPart)]
+        ids = [result.tool_call_id for result in results]
+        candidate_indexes = [i for i in range(index) if _has_call(messages[i], ids)]
         # The call was trimmed from the history.
-        if not asking:
+        if not candidate_indexes:
             continue
-        response_at = asking[-1]
-        if ids == [call.tool_call_id for call in _unanswered(messages[response_at : response_at + 2])]:
-            _insert_answers(response_at, answers, messages, request_context)
+        response_index = candidate_indexes[-1]
+        if ids == [call.tool_call_id for call in _find_unanswered_calls(messages[response_index : response_index + 2])]:
+            _insert_results(response_index, results, messages, request_context)
 
 
 def _has_call(message: ModelMessage, tool_call_ids: Collection[str]) -> bool:
@@ -562,31 +578,31 @@ def _has_call(message: ModelMessage, tool_call_ids: Collection[str]) -> bool:
 # ---- notices ---------------------------------------------------------------------------------------------------------
 
 
-def _put_back_notes(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+def _reapply_notices(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
     """Reinsert notices from response metadata. Browsers and resumed runs do not persist the edited request."""
-    request_at = None
-    for at, message in enumerate(messages):
+    request_index = None
+    for index, message in enumerate(messages):
         if isinstance(message, ModelRequest):
-            if _ADDED not in (message.metadata or {}):
-                request_at = at
+            if _RESTORED_KEY not in (message.metadata or {}):
+                request_index = index
             continue
-        note = (message.metadata or {}).get(_NOTE)
-        if request_at is None or not isinstance(note, str):
+        notice = (message.metadata or {}).get(_NOTICE_KEY)
+        if request_index is None or not isinstance(notice, str):
             continue
-        if not any(note in text for part in messages[request_at].parts for text in _texts_in(part)):
-            _add_note(request_at, note, messages, request_context)
+        if not any(notice in text for part in messages[request_index].parts for text in _list_texts(part)):
+            _add_notice(request_index, notice, messages, request_context)
 
 
-def _add_note(at: int, note: str, messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
-    old = messages[at]
+def _add_notice(index: int, notice: str, messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+    old = messages[index]
     assert isinstance(old, ModelRequest)
-    parts = [history_rules.Message[Any](_kind_of(part), part) for part in old.parts]
-    parts.append(history_rules.Message(MessageKind.NOTE, UserPromptPart(note), note=note))
-    new = replace(old, parts=[_part_of(part) for part in history_rules.arranged(parts, parts[-1])])
-    _exchange(at, new, messages, request_context)
+    parts = [history_rules.Message[Any](_classify_part(part), part) for part in old.parts]
+    parts.append(history_rules.Message(MessageKind.NOTE, UserPromptPart(notice), note=notice))
+    new = replace(old, parts=[_unwrap_part(part) for part in history_rules.arrange_messages(parts, parts[-1])])
+    _replace_message(index, new, messages, request_context)
 
 
-def _kind_of(part: Any) -> MessageKind:
+def _classify_part(part: Any) -> MessageKind:
     if isinstance(part, UserPromptPart):
         return MessageKind.USER
     # ToolReturnPart subclasses and validation retries have strictly typed content, so they cannot carry a notice.
@@ -595,48 +611,48 @@ def _kind_of(part: Any) -> MessageKind:
     return MessageKind.OTHER
 
 
-def _part_of(message: history_rules.Message[Any]) -> Any:
+def _unwrap_part(message: history_rules.Message[Any]) -> Any:
     """Return the framework's part, with the message's notice appended to its content."""
     part = message.item
-    note = message.note
-    if not note or message.kind is MessageKind.NOTE:
+    notice = message.note
+    if not notice or message.kind is MessageKind.NOTE:
         return part
     if isinstance(part.content, str):
-        return replace(part, content=history_rules.with_note(part.content, note))
+        return replace(part, content=history_rules.append_notice(part.content, notice))
     if isinstance(part.content, dict):
-        return replace(part, content={**part.content, _NOTE_KEY: note})
+        return replace(part, content={**part.content, _NOTICE_FIELD: notice})
     if isinstance(part.content, list | tuple):
-        return replace(part, content=[*part.content, note])
-    return replace(part, content=[part.content, note])
+        return replace(part, content=[*part.content, notice])
+    return replace(part, content=[part.content, notice])
 
 
 # ---- restored calls -------------------------------------------------------------------------------------------------
 
 
-async def _through_the_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
+async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     """Run the call through all toolsets and capabilities, with the tool's function returning the recorded result.
 
     Validation is skipped because unlogged arguments are unavailable, and approval because the call has already run.
     """
     manager: Any = ctx.tool_manager
-    asked = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
+    call_part = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
     context = replace(ctx, tool_name=call.name, tool_call_id=call.tool_call_id, tool_call_approved=True)
-    validated = ValidatedToolCall(asked, manager.tools[call.name], context, True, dict(call.arguments))
-    answer = _as_returned(call.answer) if isinstance(call.answer, dict | list) else call.answer
-    with recorded_answer.answering(call.tool, answer):
+    validated = ValidatedToolCall(call_part, manager.tools[call.name], context, True, dict(call.arguments))
+    result = _rebuild_result(call.answer) if isinstance(call.answer, dict | list) else call.answer
+    with recorded_answer.replay_result(call.tool, result):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)
 
 
-def _messages_for(
-    call: MissedCall, answer: ToolReturnPart, ctx: RunContext[Any], instructions: str | None
+def _build_call_messages(
+    call: MissedCall, result: ToolReturnPart, ctx: RunContext[Any], instructions: str | None
 ) -> list[ModelMessage]:
-    run: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
-    asked = ModelResponse(
-        [ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)], metadata={_ADDED: True}, **run
+    run_fields: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
+    call_message = ModelResponse(
+        [ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)], metadata={_RESTORED_KEY: True}, **run_fields
     )
-    _store_successes([call], asked)
-    answered = ModelRequest([answer], instructions=instructions, metadata={_ADDED: True}, **run)
-    return [asked, answered]
+    _store_successes([call], call_message)
+    result_message = ModelRequest([result], instructions=instructions, metadata={_RESTORED_KEY: True}, **run_fields)
+    return [call_message, result_message]
 
 
 def _insert_before_prompt(
@@ -645,11 +661,11 @@ def _insert_before_prompt(
     """Split the newest request before the user's prompt, and put the calls of earlier turns between its halves."""
     old = ctx.messages[-1]
     assert isinstance(old, ModelRequest)
-    at = max(at for at, part in enumerate(old.parts) if isinstance(part, UserPromptPart))
-    run: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
-    opening = replace(old, parts=[*old.parts[:at], UserPromptPart(history_rules.OPENING)])
-    closing = ModelResponse([TextPart(history_rules.CLOSING)], metadata={_ADDED: True}, **run)
-    new = [opening, *calls, closing, replace(old, parts=old.parts[at:])]
+    index = max(index for index, part in enumerate(old.parts) if isinstance(part, UserPromptPart))
+    run_fields: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
+    opening = replace(old, parts=[*old.parts[:index], UserPromptPart(history_rules.OPENING)])
+    closing = ModelResponse([TextPart(history_rules.CLOSING)], metadata={_RESTORED_KEY: True}, **run_fields)
+    new = [opening, *calls, closing, replace(old, parts=old.parts[index:])]
     ctx.messages[-1:] = new
     sent: list[ModelMessage] = []
     for message in request_context.messages:
@@ -658,4 +674,4 @@ def _insert_before_prompt(
 
 
 def _store_successes(restored: Sequence[MissedCall], response: ModelMessage) -> None:
-    _store(_SUCCESSES, [call.call_id for call in restored if call.error is None], response)
+    _set_metadata(_SUCCESSES_KEY, [call.call_id for call in restored if call.error is None], response)

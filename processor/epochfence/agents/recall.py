@@ -13,7 +13,7 @@ from epochfence.agents.history import missed_calls
 from epochfence.agents.scope.call_sites import current_conversation
 from epochfence.calls.conversations import attach_parent_undo
 
-RECALL = "recall_call"
+RECALL_TOOL_NAME = "recall_call"
 """Notices mention the tool only if the model has a tool with this name."""
 
 _DESCRIPTION = """Read the arguments and the answer of an earlier tool call that a note from the program names.
@@ -46,22 +46,28 @@ def recall_tool(fence: Fence, *, blocking: bool = False) -> Callable[[str], Any]
     """
 
     async def recall(mark: str) -> str:
-        return await fence._core.do(partial(_recalled, fence, current_conversation(), mark), RECALL)
+        return await fence._bridge.run(
+            partial(_fetch_call_details, fence, current_conversation(), mark), RECALL_TOOL_NAME
+        )
 
     def recall_blocking(mark: str) -> str:
-        return fence._core.wait_for(partial(_recalled, fence, current_conversation(), mark), RECALL)
+        return fence._bridge.run_blocking(
+            partial(_fetch_call_details, fence, current_conversation(), mark), RECALL_TOOL_NAME
+        )
 
     tool: Callable[[str], Any] = recall_blocking if blocking else recall
-    tool.__name__ = tool.__qualname__ = RECALL
+    tool.__name__ = tool.__qualname__ = RECALL_TOOL_NAME
     tool.__doc__ = _DESCRIPTION
     return tool
 
 
-async def _recalled(fence: Fence, conversation: str | None, mark: str) -> str:
+async def _fetch_call_details(fence: Fence, conversation: str | None, mark: str) -> str:
     if conversation is None:
         return "This request belongs to no conversation."
-    calls = fence._core.calls
-    seen = missed_calls.with_mark(await calls.calls_of(conversation), mark)
-    if seen is None:
+    runtime = fence._bridge.runtime
+    call = missed_calls.find_by_tag(await runtime.calls_of(conversation), mark)
+    if call is None:
         return "This conversation has no call with this mark."
-    return missed_calls.recalled(await attach_parent_undo(calls.log, seen), fence._by_name_in_log())
+    return missed_calls.format_recalled_call(
+        await attach_parent_undo(runtime.log, call), fence._index_tools_by_log_name()
+    )

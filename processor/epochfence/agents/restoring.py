@@ -19,13 +19,20 @@ from typing import Any, Literal, get_args
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.missed_calls import Audience, ListedCall, Missed, MissedCall, MissedCallsReader, News
+from epochfence.agents.history.missed_calls import (
+    Audience,
+    ListedCall,
+    Missed,
+    MissedCall,
+    MissedCallsReader,
+    PendingUpdate,
+)
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.history.own_answers import AnswersTo
+from epochfence.agents.history.own_answers import ResultGetter
 from epochfence.agents.history.rules import AskedCall, Message
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
-from epochfence.agents.recall import RECALL
+from epochfence.agents.recall import RECALL_TOOL_NAME
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 from epochfence.calls.conversations import fetch_call_ids_before
@@ -43,9 +50,9 @@ Restore = Literal["calls", "notes", "nothing"]
 BOOKMARK = "epochfence_bookmark"
 """The name under which an adapter stores the bookmark in a history."""
 
-_SUBJECT = "the conversation"
-_HOW_TO_RECALL = f"The tool {RECALL} gives the arguments and the answer of a call."
-_SUFFIX = re.compile(r"_restored\d+$")
+_OPERATION_NAME = "the conversation"
+_RECALL_HINT = f"The tool {RECALL_TOOL_NAME} gives the arguments and the answer of a call."
+_LEGACY_ID_SUFFIX = re.compile(r"_restored\d+$")
 """Version 0.3.0 gave this suffix to the id of a restored call."""
 
 
@@ -88,7 +95,7 @@ class History:
     has_answer: Callable[[MissedCall], bool] | None = None
     messages: Sequence[Message[Any]] = ()
     has_all_calls: bool = False
-    answers_to: AnswersTo | None = None
+    answers_to: ResultGetter | None = None
     begins_run: bool = False
     bypassed: Collection[str] = ()
     list_calls: Callable[[], Sequence[tuple[str, str]]] = tuple
@@ -119,29 +126,29 @@ class Restored:
     def with_lines(self, lines: Sequence[str]) -> "Restored":
         """Return a copy with these lines appended to the notice, without duplicates."""
         # Strip the header line and the hint. Both are added back below.
-        earlier = [line for line in self.note.splitlines()[1:] if line != _HOW_TO_RECALL]
-        whole = list(dict.fromkeys([*earlier, *lines]))
-        if whole and self.can_recall:
-            whole.append(_HOW_TO_RECALL)
-        return replace(self, note=history_rules.note_of(whole))
+        existing_lines = [line for line in self.note.splitlines()[1:] if line != _RECALL_HINT]
+        all_lines = list(dict.fromkeys([*existing_lines, *lines]))
+        if all_lines and self.can_recall:
+            all_lines.append(_RECALL_HINT)
+        return replace(self, note=history_rules.build_notice(all_lines))
 
     def for_each(self, unanswered: Sequence[AskedCall]) -> list[tuple[AskedCall, MissedCall | None]]:
         """Pair each unanswered call with its match in `in_place`, or with None if it needs a placeholder result."""
         calls: list[MissedCall | None] = [None] * len(unanswered)
         for call in self.in_place:
-            free = (at for at, taken in enumerate(calls) if taken is None)
-            calls[next(at for at in free if _is_same(unanswered[at], call))] = call
+            free_indexes = (index for index, assigned in enumerate(calls) if assigned is None)
+            calls[next(index for index in free_indexes if _is_same_call(unanswered[index], call))] = call
         return list(zip(unanswered, calls, strict=True))
 
     def left_out(self, call: MissedCall) -> str:
         """Return the text that replaces a result which did not pass the framework's tool output hooks."""
         lines = [call.note, "Its answer is left out."]
         if self.can_recall:
-            lines.append(_HOW_TO_RECALL)
+            lines.append(_RECALL_HINT)
         return "\n".join(lines)
 
 
-def warn_of_failed_hook(call: MissedCall, error: Exception) -> None:
+def warn_hook_failed(call: MissedCall, error: Exception) -> None:
     """Log an exception from a tool output hook. Propagating it would make every later turn fail the same way."""
     message = "a hook for tool output has refused a restored answer, so the model is told the call without its answer"
     log.warning(message, tool=call.tool, call_id=call.call_id, error=type(error).__name__)
@@ -156,44 +163,44 @@ def checked(restore: Restore) -> Restore:
 
 async def restored(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
     """Fetch what the history needs before the next model request. Raises FenceAwayError and SupersededError."""
-    if reading := _reading(fence, history, restore):
-        return _additions(await fence._core.do(reading, _SUBJECT), history, restore)
+    if query := _prepare_missed_query(fence, history, restore):
+        return _build_additions(await fence._bridge.run(query, _OPERATION_NAME), history, restore)
     return Restored(history.bookmark)
 
 
 def restored_blocking(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
     """Blocking version of `restored`."""
-    if reading := _reading(fence, history, restore):
-        return _additions(fence._core.wait_for(reading, _SUBJECT), history, restore)
+    if query := _prepare_missed_query(fence, history, restore):
+        return _build_additions(fence._bridge.run_blocking(query, _OPERATION_NAME), history, restore)
     return Restored(history.bookmark)
 
 
-def _reading(fence: Fence, history: History, restore: Restore) -> Callable[[], Any] | None:
+def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> Callable[[], Any] | None:
     """Return the async function to run on the fence's loop, or None if the log is not needed."""
     if history.conversation is None:
         return None
     if restore == "nothing":
-        return _beginning(fence, history)
+        return _prepare_turn_start(fence, history)
     return partial(
-        fence._reader().for_history,
+        fence._create_missed_reader().read_for_history,
         history.conversation,
         history.bookmark,
-        _HistoryAnswers(history).take,
+        _ResultMatcher(history).consume,
         history.turn,
         has_open_calls=bool(history.unanswered),
-        answered_ids={tool_call_id for tool_call_id, _ in _answers_of(history)},
-        answers_to=history.answers_to,
-        stopped=fence._core.steps.stopped,
-        begins_run=history.begins_run,
+        answered_ids={tool_call_id for tool_call_id, _ in _count_results(history)},
+        get_results=history.answers_to,
+        stopped=fence._bridge.step_outcomes.stopped,
+        is_first_request=history.begins_run,
         bypassed=history.bypassed,
     )
 
 
-def _beginning(fence: Fence, history: History) -> Callable[[], Any] | None:
+def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | None:
     """With `restore="nothing"`, still record the start of turns that have explicit ids, since rollbacks need them."""
     turn = history.turn
-    turns = _turn_log(fence, history, history.bookmark)
-    if turns is None or turn is None or not turn.is_declared:
+    turn_log = _create_turn_log(fence, history, history.bookmark)
+    if turn_log is None or turn is None or not turn.is_declared:
         return None
     if turn.run is not None:
         turn.run.raise_if_superseded()
@@ -202,7 +209,7 @@ def _beginning(fence: Fence, history: History) -> Callable[[], Any] | None:
         return None
 
     async def begin() -> Missed:
-        await turns.begin()
+        await turn_log.begin()
         return Missed(history.bookmark)
 
     return begin
@@ -215,23 +222,23 @@ async def end_turn(fence: Fence, history: History, bookmark: str | None, *, repl
     stored the turn. An unavailable log is ignored so that the reply is not lost; the turn's calls are then restored
     again later. Raises SupersededError, without recording anything, if the run was superseded.
     """
-    if turns := _turn_log(fence, history, bookmark):
+    if turn_log := _create_turn_log(fence, history, bookmark):
         with suppress(FenceAwayError):
-            await fence._core.do(partial(turns.end, reply), _SUBJECT)
+            await fence._bridge.run(partial(turn_log.end, reply), _OPERATION_NAME)
 
 
 def end_turn_blocking(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
     """Blocking version of `end_turn`."""
-    if turns := _turn_log(fence, history, bookmark):
+    if turn_log := _create_turn_log(fence, history, bookmark):
         with suppress(FenceAwayError):
-            fence._core.wait_for(partial(turns.end, reply), _SUBJECT)
+            fence._bridge.run_blocking(partial(turn_log.end, reply), _OPERATION_NAME)
 
 
-def _turn_log(fence: Fence, history: History, bookmark: str | None) -> TurnLog | None:
+def _create_turn_log(fence: Fence, history: History, bookmark: str | None) -> TurnLog | None:
     is_sub_agent = current_model_call() is not None
     if history.conversation is None or history.turn is None or is_sub_agent:
         return None
-    return TurnLog(fence._core.calls.log, fence.in_log(""), history.conversation, history.turn, bookmark)
+    return TurnLog(fence._bridge.runtime.log, fence.in_log(""), history.conversation, history.turn, bookmark)
 
 
 async def rollback_to(fence: Fence, history: History) -> TakenBack:
@@ -240,217 +247,231 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
     An unknown conversation is reported rather than raised: it may have made no fenced calls, or they may have expired.
     Raises UsageError, without undoing anything, if the history's end cannot be located in the log.
     """
-    conversation = _named(history)
-    missed = await fence._core.do(partial(_missed_since, fence._reader(), history), _SUBJECT)
+    conversation = _require_conversation(history)
+    missed = await fence._bridge.run(
+        partial(_fetch_later_calls, fence._create_missed_reader(), history), _OPERATION_NAME
+    )
     try:
-        return await fence.rollback(conversation, after=_last_kept(await fence.calls_of(conversation), missed))
+        return await fence.rollback(
+            conversation, after=_find_last_retained_call(await fence.calls_of(conversation), missed)
+        )
     except UnknownConversationError:
-        return _of_unknown(conversation)
+        return _build_unknown_conversation_report(conversation)
 
 
 def rollback_to_blocking(fence: Fence, history: History) -> TakenBack:
     """Blocking version of `rollback_to`."""
-    conversation = _named(history)
-    missed = fence._core.wait_for(partial(_missed_since, fence._reader(), history), _SUBJECT)
+    conversation = _require_conversation(history)
+    missed = fence._bridge.run_blocking(
+        partial(_fetch_later_calls, fence._create_missed_reader(), history), _OPERATION_NAME
+    )
     try:
-        return fence.rollback_blocking(conversation, after=_last_kept(fence.calls_of_blocking(conversation), missed))
+        return fence.rollback_blocking(
+            conversation, after=_find_last_retained_call(fence.calls_of_blocking(conversation), missed)
+        )
     except UnknownConversationError:
-        return _of_unknown(conversation)
+        return _build_unknown_conversation_report(conversation)
 
 
 async def check_rewind(fence: Fence, history: History) -> None:
     """Raise the UsageError that `rollback_to` would raise for this history. It changes nothing."""
-    await fence._core.do(partial(_end_of, fence._reader(), history), _SUBJECT)
+    await fence._bridge.run(partial(_fetch_end_bookmark, fence._create_missed_reader(), history), _OPERATION_NAME)
 
 
-async def _end_of(reader: MissedCallsReader, history: History) -> str | None:
-    conversation = _named(history)
+async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> str | None:
+    conversation = _require_conversation(history)
     texts = None if history.turn is None else history.turn.texts()
-    kept = KeptHistory(
+    retained = KeptHistory(
         None if texts is None else texts.salted(conversation),
-        _answers_of(history),
+        _count_results(history),
         history.messages,
         history.has_all_calls,
     )
-    return await bookmark_at_end(reader, conversation, history.bookmark, kept)
+    return await bookmark_at_end(reader, conversation, history.bookmark, retained)
 
 
-async def _missed_since(reader: MissedCallsReader, history: History) -> Missed:
-    conversation = _named(history)
+async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> Missed:
+    conversation = _require_conversation(history)
     # A sub-agent runs within a single turn, so matching its results is enough.
-    if reader.site is not None and reader.site.asked:
-        return await reader.for_history(conversation, history.bookmark, _HistoryAnswers(history).take, None)
-    end = await _end_of(reader, history)
-    if end is None:
+    if reader.site is not None and reader.site.model_calls:
+        return await reader.read_for_history(conversation, history.bookmark, _ResultMatcher(history).consume, None)
+    end_bookmark = await _fetch_end_bookmark(reader, history)
+    if end_bookmark is None:
         return Missed()
-    missed = await reader.for_history(conversation, end, lambda _tool_call_id, _name: False, None)
+    missed = await reader.read_for_history(conversation, end_bookmark, lambda _tool_call_id, _name: False, None)
     # A later turn may have repeated a keyed call. The original must not be rolled back.
-    kept = await fetch_call_ids_before(reader.calls.log, reader.agent, conversation, end)
-    return replace(missed, calls=[call for call in missed.calls if call.call_id not in kept])
+    retained_ids = await fetch_call_ids_before(reader.runtime.log, reader.agent, conversation, end_bookmark)
+    return replace(missed, calls=[call for call in missed.calls if call.call_id not in retained_ids])
 
 
-def _of_unknown(conversation: str) -> TakenBack:
+def _build_unknown_conversation_report(conversation: str) -> TakenBack:
     reason = "the log knows no call of it. Either it has made none, or the log has forgotten them"
     return TakenBack(not_undone=[NotUndone(f"conversation {conversation}", "", reason)])
 
 
-def _named(history: History) -> str:
+def _require_conversation(history: History) -> str:
     if history.conversation is None:
         raise UsageError("this history names no conversation, so its later calls cannot be found")
     return history.conversation
 
 
-def _last_kept(calls: Sequence[ListedCall], missed: Missed) -> str | None:
+def _find_last_retained_call(calls: Sequence[ListedCall], missed: Missed) -> str | None:
     """Return the id of the last call still in effect that precedes the history's end.
 
     Transactions are skipped, because one may span that point.
     """
-    lost = {call.call_id for call in missed.calls}
-    later = set[str]()
-    kept = None
+    missed_ids = {call.call_id for call in missed.calls}
+    later_ids = set[str]()
+    last_retained_id = None
     for call in calls:
-        if call.call_id in lost or call.outer in later or (later and not call.name):
-            later.add(call.call_id)
+        if call.call_id in missed_ids or call.outer in later_ids or (later_ids and not call.name):
+            later_ids.add(call.call_id)
         elif call.stands and parse_call_kind(call.call_id) != TRANSACTION:
-            kept = call.call_id
-    return kept
+            last_retained_id = call.call_id
+    return last_retained_id
 
 
-def _answers_of(history: History) -> Counter[tuple[str, str]]:
-    return Counter((_SUFFIX.sub("", tool_call_id), name) for tool_call_id, name in history.answered)
+def _count_results(history: History) -> Counter[tuple[str, str]]:
+    return Counter((_LEGACY_ID_SUFFIX.sub("", tool_call_id), name) for tool_call_id, name in history.answered)
 
 
-class _HistoryAnswers:
+class _ResultMatcher:
     """Matches logged calls to a history's results. Models reuse tool_call_ids, so each result matches only once."""
 
     def __init__(self, history: History) -> None:
-        self._left = _answers_of(history)
+        self._unmatched = _count_results(history)
         self._may_lack_calls = history.turn is not None and history.turn.is_declared
         """If the provider stores the calls server-side, the history's results have no tool names."""
 
-    def take(self, tool_call_id: str, name: str) -> bool:
-        if self._may_lack_calls and self._left[tool_call_id, ""] > 0:
+    def consume(self, tool_call_id: str, name: str) -> bool:
+        if self._may_lack_calls and self._unmatched[tool_call_id, ""] > 0:
             name = ""
-        self._left[tool_call_id, name] -= 1
-        return self._left[tool_call_id, name] >= 0
+        self._unmatched[tool_call_id, name] -= 1
+        return self._unmatched[tool_call_id, name] >= 0
 
 
-def _additions(missed: Missed, history: History, restore: Restore) -> Restored:
+def _build_additions(missed: Missed, history: History, restore: Restore) -> Restored:
     # Avoid scanning the whole history when there is nothing to report.
-    has_news = bool(missed.calls or missed.news)
-    said = "\n".join(history.said) if has_news else ""
-    used_ids = set(history.tool_call_ids) if has_news else set()
+    has_updates = bool(missed.calls or missed.news)
+    history_text = "\n".join(history.said) if has_updates else ""
+    used_ids = set(history.tool_call_ids) if has_updates else set()
     unanswered = list(history.unanswered)
-    found = Restored(missed.bookmark, can_recall=RECALL in (history.tools or ()))
+    additions = Restored(missed.bookmark, can_recall=RECALL_TOOL_NAME in (history.tools or ()))
     sentences: list[tuple[str | None, str]] = []
 
-    def add(call: MissedCall, new_id: str | None, known_as: str | None = None) -> None:
+    def add_call(call: MissedCall, new_id: str | None, existing_id: str | None = None) -> None:
         """Restore the call as a tool call if possible, otherwise as a notice.
 
         Calls from earlier turns always get a notice too, since trimming may drop everything before the user's message.
         """
         if call.is_earlier:
-            call = replace(call, note=history_rules.as_earlier(call.note))
-            new_id = new_id and history_rules.earlier_id(new_id)
-        if new_id is None or restore != "calls" or not _has_room_for(history, call):
-            sentences.append((known_as, call.note))
+            call = replace(call, note=history_rules.format_earlier_turn_line(call.note))
+            new_id = new_id and history_rules.to_earlier_turn_id(new_id)
+        if new_id is None or restore != "calls" or not _can_insert_call(history, call):
+            sentences.append((existing_id, call.note))
             return
         used_ids.add(new_id)
-        found.calls.append(replace(call, tool_call_id=new_id))
+        additions.calls.append(replace(call, tool_call_id=new_id))
         if call.is_earlier or call.is_closed:
-            sentences.append((known_as if call.is_closed else None, call.note))
+            sentences.append((existing_id if call.is_closed else None, call.note))
 
     for call in missed.calls:
-        if _is_said(call.note, said) or (call.is_closed and _has_success(history, call)):
+        if _is_already_reported(call.note, history_text) or (call.is_closed and _has_success(history, call)):
             continue
-        asked = _first_equal(unanswered, call)
-        if asked is not None and restore == "calls" and _has_tool_of(history, call):
-            unanswered.remove(asked)
-            found.in_place.append(call)
+        model_call = _find_matching_call(unanswered, call)
+        if model_call is not None and restore == "calls" and _is_callable_by_model(history, call):
+            unanswered.remove(model_call)
+            additions.in_place.append(call)
         else:
-            new_id = _unused_id(call, used_ids, keeps_id=history.keeps_ids and not call.is_earlier)
-            add(call, new_id, call.tool_call_id if call.is_closed else None)
+            new_id = _choose_tool_call_id(call, used_ids, keeps_id=history.keeps_ids and not call.is_earlier)
+            add_call(call, new_id, call.tool_call_id if call.is_closed else None)
 
-    for news in missed.news:
-        tool_call_id = _id_in_history(news, history)
-        answer_id = history_rules.id_of_success(news.call_id)
-        is_restored = not used_ids.isdisjoint([answer_id, history_rules.earlier_id(answer_id)])
-        if _is_said(news.note, said) or not _is_for(news, said, has_call=tool_call_id is not None):
+    for update in missed.news:
+        tool_call_id = _find_id_in_history(update, history)
+        success_id = history_rules.make_success_id(update.call_id)
+        is_restored = not used_ids.isdisjoint([success_id, history_rules.to_earlier_turn_id(success_id)])
+        if _is_already_reported(update.note, history_text) or not _needs_update(
+            update, history_text, has_call=tool_call_id is not None
+        ):
             continue
-        if news.answered is None:
-            sentences.append((tool_call_id, news.note))
-        elif not is_restored and not _has_success(history, news.answered):
-            add(news.answered, answer_id, tool_call_id)
+        if update.answered is None:
+            sentences.append((tool_call_id, update.note))
+        elif not is_restored and not _has_success(history, update.answered):
+            add_call(update.answered, success_id, tool_call_id)
     # Notices cite positions ("your last call of book"). Omit them for tools whose newly inserted calls would shift
     # them.
-    shifted = {call.name for call in found.calls if call.is_earlier}
-    calls = [(call_id, tool) for call_id, tool in history.list_calls() if tool not in shifted] if sentences else []
-    lines = [history_rules.about(tool_call_id, sentence, calls) for tool_call_id, sentence in sentences]
-    return _with_earlier_tries(found.with_lines(lines), missed.of_earlier_tries, history, restore)
+    shifted_tools = {call.name for call in additions.calls if call.is_earlier}
+    calls = (
+        [(call_id, tool) for call_id, tool in history.list_calls() if tool not in shifted_tools] if sentences else []
+    )
+    lines = [history_rules.prefix_call_reference(tool_call_id, sentence, calls) for tool_call_id, sentence in sentences]
+    return _add_earlier_attempts(additions.with_lines(lines), missed.of_earlier_tries, history, restore)
 
 
-def _with_earlier_tries(found: Restored, calls: Sequence[MissedCall], history: History, restore: Restore) -> Restored:
+def _add_earlier_attempts(
+    additions: Restored, calls: Sequence[MissedCall], history: History, restore: Restore
+) -> Restored:
     """Repeat the calls of a turn's earlier attempts after the resent user message.
 
     In an append-only store they appear before that message, where they would not look like a response to it.
     """
-    placed = {call.call_id for call in found.calls}
+    restored_ids = {call.call_id for call in additions.calls}
     copies = []
     lines = []
     for call in calls:
-        if call.call_id in placed or call.note in found.note:
+        if call.call_id in restored_ids or call.note in additions.note:
             continue
-        known_as = call.tool_call_id if call.tool_call_id in history.tool_call_ids else None
-        lines.append(history_rules.of_earlier_try(known_as, call.note))
-        if restore == "calls" and _has_tool_of(history, call):
-            ids = (history_rules.restored_id(f"copy {number} of {call.call_id}") for number in count())
-            new_id = next(each for each in ids if each not in history.tool_call_ids)
+        existing_id = call.tool_call_id if call.tool_call_id in history.tool_call_ids else None
+        lines.append(history_rules.format_earlier_attempt_line(existing_id, call.note))
+        if restore == "calls" and _is_callable_by_model(history, call):
+            ids = (history_rules.make_restored_id(f"copy {number} of {call.call_id}") for number in count())
+            new_id = next(candidate for candidate in ids if candidate not in history.tool_call_ids)
             copies.append(replace(call, tool_call_id=new_id, note=lines[-1], is_closed=True))
-    return replace(found, calls=[*copies, *found.calls]).with_lines(lines)
+    return replace(additions, calls=[*copies, *additions.calls]).with_lines(lines)
 
 
 def _has_success(history: History, call: MissedCall) -> bool:
     return call.call_id in history.successes or (history.has_answer is not None and history.has_answer(call))
 
 
-def _is_said(sentence: str, said: str) -> bool:
-    return sentence in said or history_rules.as_earlier(sentence) in said
+def _is_already_reported(sentence: str, history_text: str) -> bool:
+    return sentence in history_text or history_rules.format_earlier_turn_line(sentence) in history_text
 
 
-def _has_room_for(history: History, call: MissedCall) -> bool:
+def _can_insert_call(history: History, call: MissedCall) -> bool:
     can_insert = history.inserts_earlier_calls and history.turn is not None and history.turn.is_unanswered
-    return _has_tool_of(history, call) and (can_insert or not call.is_earlier)
+    return _is_callable_by_model(history, call) and (can_insert or not call.is_earlier)
 
 
-def _has_tool_of(history: History, call: MissedCall) -> bool:
+def _is_callable_by_model(history: History, call: MissedCall) -> bool:
     return call.is_direct and (history.tools is None or call.name in history.tools)
 
 
-def _first_equal(unanswered: Sequence[AskedCall], call: MissedCall) -> AskedCall | None:
-    return next((asked for asked in unanswered if _is_same(asked, call)), None)
+def _find_matching_call(unanswered: Sequence[AskedCall], call: MissedCall) -> AskedCall | None:
+    return next((model_call for model_call in unanswered if _is_same_call(model_call, call)), None)
 
 
-def _is_same(asked: AskedCall, call: MissedCall) -> bool:
-    return history_rules.is_same_call(asked, AskedCall(call.tool_call_id, call.name, call.arguments))
+def _is_same_call(model_call: AskedCall, call: MissedCall) -> bool:
+    return history_rules.is_same_call(model_call, AskedCall(call.tool_call_id, call.name, call.arguments))
 
 
-def _unused_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:
+def _choose_tool_call_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:
     """Return an unused tool_call_id, or None if the call was already restored and can only get a notice."""
-    if any(new_id in used_ids for new_id in history_rules.new_ids(call.call_id)):
+    if any(new_id in used_ids for new_id in history_rules.list_restored_ids(call.call_id)):
         return None
     if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:
         return call.tool_call_id
     if call.error is None:
-        return history_rules.id_of_success(call.call_id)
-    return history_rules.restored_id(call.call_id)
+        return history_rules.make_success_id(call.call_id)
+    return history_rules.make_restored_id(call.call_id)
 
 
-def _id_in_history(news: News, history: History) -> str | None:
-    ids = (*history_rules.new_ids(news.call_id), news.tool_call_id)
+def _find_id_in_history(update: PendingUpdate, history: History) -> str | None:
+    ids = (*history_rules.list_restored_ids(update.call_id), update.tool_call_id)
     return next((tool_call_id for tool_call_id in ids if tool_call_id in history.tool_call_ids), None)
 
 
-def _is_for(news: News, said: str, *, has_call: bool) -> bool:
-    if news.audience is Audience.EVERY or news.mark in said:
+def _needs_update(update: PendingUpdate, history_text: str, *, has_call: bool) -> bool:
+    if update.audience is Audience.EVERY or update.mark in history_text:
         return True
-    return news.audience is Audience.HAS_CALL and has_call
+    return update.audience is Audience.HAS_CALL and has_call

@@ -7,8 +7,8 @@ from typing import Any
 from epochfence.agents.adapter import ListedCall, current_conversation
 from epochfence.agents.fence import Fence
 
-_MOST_LISTED = 50
-_MOST_CHARACTERS = 300
+_MAX_LISTED_CALLS = 50
+_MAX_ARGUMENT_CHARS = 300
 _NO_CONVERSATION = "Nothing was taken back: this request belongs to no conversation."
 _DESCRIPTION = """Take back a tool call that you made earlier in this conversation: its effect is undone.
 
@@ -49,7 +49,7 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
         calls = await fence.calls_of(conversation)
         if 0 < number <= len(calls):
             return str(await fence.undo(calls[number - 1].call_id))
-        return _listed(calls, number)
+        return _format_call_list(calls, number)
 
     def take_back_blocking(number: int) -> str:
         if (conversation := current_conversation()) is None:
@@ -57,7 +57,7 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
         calls = fence.calls_of_blocking(conversation)
         if 0 < number <= len(calls):
             return str(fence.undo_blocking(calls[number - 1].call_id))
-        return _listed(calls, number)
+        return _format_call_list(calls, number)
 
     tool: Callable[[int], Any] = take_back_blocking if blocking else take_back
     tool.__name__ = tool.__qualname__ = "take_back"
@@ -65,19 +65,21 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
     return tool
 
 
-def _listed(calls: Sequence[ListedCall], asked: int) -> str:
+def _format_call_list(calls: Sequence[ListedCall], requested_number: int) -> str:
     # List only calls still in effect (`stands`), but count all of them so that an undo does not shift the numbers.
     lines = [
-        f"{number}: {call.tool} {json.dumps(call.arguments, ensure_ascii=False):.{_MOST_CHARACTERS}}"
+        f"{number}: {call.tool} {json.dumps(call.arguments, ensure_ascii=False):.{_MAX_ARGUMENT_CHARS}}"
         for number, call in enumerate(calls, 1)
         if call.stands
     ]
     heading = ""
-    if asked:
-        heading = f"Nothing was taken back: this conversation has no call with the number {asked}. "
+    if requested_number:
+        heading = f"Nothing was taken back: this conversation has no call with the number {requested_number}. "
     if not lines:
         return f"{heading}No call of this conversation can be taken back."
-    newest = ""
-    if len(lines) > _MOST_LISTED:
-        newest = f" (the newest {_MOST_LISTED} of {len(lines)})"
-    return "\n".join([f"{heading}The calls of this conversation, oldest first{newest}:", *lines[-_MOST_LISTED:]])
+    truncation_hint = ""
+    if len(lines) > _MAX_LISTED_CALLS:
+        truncation_hint = f" (the newest {_MAX_LISTED_CALLS} of {len(lines)})"
+    return "\n".join(
+        [f"{heading}The calls of this conversation, oldest first{truncation_hint}:", *lines[-_MAX_LISTED_CALLS:]]
+    )

@@ -12,9 +12,15 @@ from typing import Any, NoReturn, Protocol
 
 from epochfence.agents.values.answers import may_mean_absent
 from epochfence.agents.values.parameters import ToolParameters
-from epochfence.agents.values.serialization import Form, StoredValue, ValueChangedError, json_form, secrets_in
+from epochfence.agents.values.serialization import (
+    StoredValue,
+    ValueChangedError,
+    ValueCodec,
+    decode_bytes,
+    iter_secrets,
+)
 from epochfence.agents.values.stored_arguments import StoredArguments
-from epochfence.agents.values.undo_arguments import MisfitConsequence, undo_arguments
+from epochfence.agents.values.undo_arguments import MismatchConsequence, build_undo_arguments
 from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
@@ -26,16 +32,16 @@ from epochfence.wire.call_uuid import HasUuid
 log = Log()
 
 
-class _NotSaid:
+class _Unset:
     def __repr__(self) -> str:
         return "<required>"
 
 
-NOT_SAID: Any = _NotSaid()
-_INNER_FUNCTIONS = ("coroutine", "func", "function", "fn", "_arun", "_run", "run_async", "run", "__wrapped__")
+UNSET: Any = _Unset()
+_FUNCTION_ATTRIBUTES = ("coroutine", "func", "function", "fn", "_arun", "_run", "run_async", "run", "__wrapped__")
 """Attributes in which the frameworks' tool objects keep their function."""
 
-OfArguments = Callable[[dict[str, Any]], Any]
+ArgumentsCallback = Callable[[dict[str, Any]], Any]
 
 
 @dataclass(frozen=True)
@@ -87,7 +93,7 @@ class FenceInterface(Protocol):
 
 OPEN_FENCES: list[FenceInterface] = []
 
-STAND_INS: list[FenceInterface] = []
+FENCE_OVERRIDES: list[FenceInterface] = []
 """Test doubles that take precedence over the open fences. See `epochfence.testing.unfenced`."""
 
 
@@ -98,18 +104,18 @@ class FencedTool:
     function: Callable[..., Any]
     undo: Callable[[Undo], Any] | None
     timeout_ms: int
-    key: OfArguments | None
+    key: ArgumentsCallback | None
     no_effect: tuple[ErrorTest, ...]
     idempotent: bool
     fences: list[FenceInterface] = field(default_factory=list, repr=False)
     """The open fences that have this tool, the newest last."""
     settle_ms: int = SETTLE_MS
     max_timeout_ms: int | None = None
-    resource: OfArguments | None = None
-    before: OfArguments | None = None
+    resource: ArgumentsCallback | None = None
+    before: ArgumentsCallback | None = None
     lookup: Callable[[Undo], Any] | None = None
     refused: Callable[[Any], object] | None = None
-    labels: OfArguments | None = None
+    labels: ArgumentsCallback | None = None
     unlogged: frozenset[str] = frozenset()
     given_name: str | None = None
     warned: set[str] = field(default_factory=set, repr=False)
@@ -130,7 +136,7 @@ class FencedTool:
 
     def require_undo(self) -> None:
         """Raise UsageError if `undo` was not given."""
-        if self.undo is NOT_SAID:
+        if self.undo is UNSET:
             raise UsageError(
                 f"{self.name} is fenced and has no undo: write @fenced(undo=…), or undo=None if nothing can undo it, "
                 "and a person is asked about each call that is given up"
@@ -156,7 +162,7 @@ class FencedTool:
     @cached_property
     def has_unlogged(self) -> bool:
         """Whether the tool has `unlogged` parameters, or secrets among its defaults."""
-        return bool(self.unlogged or list(secrets_in(self.defaults)))
+        return bool(self.unlogged or list(iter_secrets(self.defaults)))
 
     @cached_property
     def parameters(self) -> ToolParameters:
@@ -169,14 +175,14 @@ class FencedTool:
         return self.parameters.signature
 
     @property
-    def forms(self) -> dict[str, Form]:
+    def forms(self) -> dict[str, ValueCodec]:
         """The codec for each parameter, and for the result under the key `return`."""
-        return self.parameters.forms
+        return self.parameters.codecs
 
     @cached_property
-    def form_of_before(self) -> Form:
+    def form_of_before(self) -> ValueCodec:
         """The codec for the value returned by `before`."""
-        return Form(self.before or self.function, "return" if self.before else "")
+        return ValueCodec(self.before or self.function, "return" if self.before else "")
 
     @property
     def contexts(self) -> frozenset[str]:
@@ -190,13 +196,13 @@ class FencedTool:
 
     def by_name(self, logged: Mapping[str, Any]) -> dict[str, Any]:
         """Return a logged call's arguments with `**kwargs` flattened and the "@" metadata keys removed."""
-        return self.parameters.flat({name: form for name, form in logged.items() if not name.startswith("@")})
+        return self.parameters.flatten({name: value for name, value in logged.items() if not name.startswith("@")})
 
     def arguments(self, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
         """Bind arguments to parameter names, dropping `self`. Raises TypeError on a signature mismatch."""
-        given = dict(self.signature.bind(*args, **named).arguments)
-        given.pop("self", None)
-        return given
+        arguments = dict(self.signature.bind(*args, **named).arguments)
+        arguments.pop("self", None)
+        return arguments
 
     def with_defaults(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments with defaults filled in."""
@@ -204,28 +210,38 @@ class FencedTool:
 
     def is_defined_again_by(self, other: "FencedTool") -> bool:
         """Return whether `other` redefines this tool, e.g. after a script reran. Closures are always distinct."""
-        ours = inspect.unwrap(self.function)
-        theirs = inspect.unwrap(other.function)
-        if self.name != other.name or "<locals>" in ours.__qualname__ or ours.__qualname__ != theirs.__qualname__:
+        old_function = inspect.unwrap(self.function)
+        new_function = inspect.unwrap(other.function)
+        if (
+            self.name != other.name
+            or "<locals>" in old_function.__qualname__
+            or old_function.__qualname__ != new_function.__qualname__
+        ):
             return False
-        if getattr(ours, "__globals__", ours) is getattr(theirs, "__globals__", theirs):
+        if getattr(old_function, "__globals__", old_function) is getattr(new_function, "__globals__", new_function):
             # Notebook cells share their globals but have different file names.
             return True
-        files = {getattr(getattr(one, "__code__", None), "co_filename", id(one)) for one in (ours, theirs)}
+        files = {
+            getattr(getattr(func, "__code__", None), "co_filename", id(func)) for func in (old_function, new_function)
+        }
         return len(files) == 1
 
     def undo_of(self, effect: Effect) -> Undo:
         """Build the argument for `undo` and `lookup`. Raises PersonNeeded if the current code cannot read the call."""
-        args = undo_arguments(self.parameters, StoredArguments.of(effect.arguments))
-        assumed = [name for name, misfit in args.misfits.items() if misfit.reach is MisfitConsequence.ASSUMED]
+        args = build_undo_arguments(self.parameters, StoredArguments.parse(effect.arguments))
+        assumed = [
+            name
+            for name, mismatch in args.mismatches.items()
+            if mismatch.consequence is MismatchConsequence.DEFAULT_ASSUMED
+        ]
         if assumed:
             self.warn_once(
                 "an older version of epochfence made this call, and stored no defaults. Its undo gets today's defaults",
                 parameters=", ".join(assumed),
                 what_to_do="if a default has changed since, check the undos of the older calls",
             )
-        answer = parse_json_object(effect.answer)
-        result = json_form(answer.get("returned"), answer.get("shape"))
+        stored = parse_json_object(effect.answer)
+        result = decode_bytes(stored.get("returned"), stored.get("shape"))
         return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
 
     def require_answer(self, found: object) -> None:
@@ -245,15 +261,17 @@ class FencedTool:
         if not stored:
             return None
         try:
-            return self.form_of_before.recovered(StoredValue(stored["value"], stored.get("shape"), stored.get("kind")))
+            return self.form_of_before.deserialize_checked(
+                StoredValue(stored["value"], stored.get("shape"), stored.get("kind"))
+            )
         except ValueChangedError as error:
             raise PersonNeeded(f"the value of before= is in the log, but {error}") from None
 
 
-def tool_of(given: object) -> FencedTool | None:
+def find_fenced_tool(obj: object) -> FencedTool | None:
     """Return the `FencedTool` of a function or framework tool object, or None if it is not fenced."""
-    for one in (given, *(getattr(given, name, None) for name in _INNER_FUNCTIONS)):
-        tool = getattr(one, "__fenced__", None)
+    for candidate in (obj, *(getattr(obj, name, None) for name in _FUNCTION_ATTRIBUTES)):
+        tool = getattr(candidate, "__fenced__", None)
         if isinstance(tool, FencedTool):
             return tool
     return None

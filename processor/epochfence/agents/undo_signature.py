@@ -16,19 +16,19 @@ from itertools import pairwise
 from types import CodeType, FunctionType, SimpleNamespace, UnionType
 from typing import Any
 
-from epochfence.agents.tool_options import NOT_SAID, FencedTool, Undo
+from epochfence.agents.tool_options import UNSET, FencedTool, Undo
 from epochfence.errors import UsageError
 from epochfence.system.annotations import signature_of
 
 _UNDO_FIELDS = frozenset(("uuid", *(field.name for field in fields(Undo))))
-_SIGNS_OF_AN_UNDO = frozenset(("Undo", "args", "uuid", "vars", "asdict"))
-_NAMES_FOR_AN_UNDO = ("undo", "u", "call", "context", "ctx")
+_UNDO_USAGE_HINTS = frozenset(("Undo", "args", "uuid", "vars", "asdict"))
+_UNDO_PARAMETER_NAMES = ("undo", "u", "call", "context", "ctx")
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] | None) -> None:
     """Raise UsageError, or warn, if the callback for `option` ("undo" or "lookup") seems not to take an `Undo`."""
-    if callback is None or callback is NOT_SAID:
+    if callback is None or callback is UNSET:
         return
     try:
         parameter = next(iter(signature_of(callback).parameters.values()))
@@ -39,21 +39,21 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
         return
     name = parameter.name
     annotation = _resolve_annotation(parameter, function)
-    tool_parameters = [each.name for each in tool.signature.parameters.values() if each.kind not in _VARIADIC]
+    tool_parameters = [param.name for param in tool.signature.parameters.values() if param.kind not in _VARIADIC]
     is_ruled_out = _rules_out_undo(annotation)
     has_suspect_name = name in tool_parameters and Undo not in (annotation, *typing.get_args(annotation))
 
     # Reading `order.uuid` suggests that `order` is an Undo, unless both its name and its annotation say otherwise.
-    signs = (is_ruled_out, has_suspect_name)
-    means_tools_value = all(signs) and name in function.__code__.co_varnames
-    if not any(signs) or (_reads_undo(function) and not means_tools_value):
+    warning_signs = (is_ruled_out, has_suspect_name)
+    expects_tool_argument = all(warning_signs) and name in function.__code__.co_varnames
+    if not any(warning_signs) or (_reads_undo_field(function) and not expects_tool_argument):
         return
     problem = f"the function in {option}= gets an Undo, but its parameter {name} seems to expect another value"
     fix = _format_fix(option, callback, name, tool_parameters)
-    is_named_as_undo = name in _NAMES_FOR_AN_UNDO and not has_suspect_name
-    if is_ruled_out and not is_named_as_undo and not _may_work(callback, function, name):
+    is_named_as_undo = name in _UNDO_PARAMETER_NAMES and not has_suspect_name
+    if is_ruled_out and not is_named_as_undo and not _may_accept_undo(callback, function, name):
         raise UsageError(f"{tool.name}: {problem} ({inspect.formatannotation(annotation)}): {fix}")
-    if is_ruled_out or _depends_on(function, name):
+    if is_ruled_out or _may_use_parameter(function, name):
         tool.warn_once(problem, what_to_do=fix)
 
 
@@ -61,10 +61,10 @@ def _format_fix(option: str, callback: object, name: str, tool_parameters: list[
     callee = getattr(callback, "__name__", "")
     callee = callee if callee.isidentifier() else "function"
     value = f'undo.args["{name}"]' if name in tool_parameters else "undo.uuid"
-    others = ", or pass it a part of undo.args"
+    hint = ", or pass it a part of undo.args"
     if name in tool_parameters:
-        others = f", and match by undo.uuid too if another call can have the same {name}"
-    return f"write {option}=lambda undo: {callee}({value}){others}. If it does take the Undo, annotate it so"
+        hint = f", and match by undo.uuid too if another call can have the same {name}"
+    return f"write {option}=lambda undo: {callee}({value}){hint}. If it does take the Undo, annotate it so"
 
 
 def _find_function(callback: Any) -> FunctionType | None:
@@ -103,36 +103,38 @@ def _rules_out_undo(annotation: Any) -> bool:
     return not issubclass(Undo, origin) and not issubclass(origin, Undo)
 
 
-def _may_work(callback: object, function: FunctionType, name: str) -> bool:
+def _may_accept_undo(callback: object, function: FunctionType, name: str) -> bool:
     """Return whether the callback may work despite its annotation.
 
     It may if a decorator could convert the argument, the parameter is unused, or it or a helper reads `Undo` fields.
     """
-    if hasattr(function, "__wrapped__") or not _depends_on(function, name):
+    if hasattr(function, "__wrapped__") or not _may_use_parameter(function, name):
         return True
     names = function.__code__.co_names
-    if not _SIGNS_OF_AN_UNDO.isdisjoint(names):
+    if not _UNDO_USAGE_HINTS.isdisjoint(names):
         return True
     owner = getattr(callback, "__self__", callback)
-    referenced = [inspect.getattr_static(owner, each, function.__globals__.get(each)) for each in names]
+    referenced = [inspect.getattr_static(owner, reference, function.__globals__.get(reference)) for reference in names]
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # the variable is assigned later
             referenced.append(cell.cell_contents)
-    return any(_reads_undo(each) for each in (function, *referenced) if type(each) is FunctionType)
+    return any(_reads_undo_field(reference) for reference in (function, *referenced) if type(reference) is FunctionType)
 
 
-def _depends_on(function: FunctionType, name: str) -> bool:
-    return hasattr(function, "__wrapped__") or any(variable == name for variable, _ in _list_reads(function.__code__))
+def _may_use_parameter(function: FunctionType, name: str) -> bool:
+    return hasattr(function, "__wrapped__") or any(
+        variable == name for variable, _ in _iter_variable_reads(function.__code__)
+    )
 
 
-def _reads_undo(function: FunctionType) -> bool:
+def _reads_undo_field(function: FunctionType) -> bool:
     """Whether the function has an expression such as `call.args` on one of its parameters."""
     code = function.__code__
     parameters = set(code.co_varnames[: code.co_argcount]) - {"self", "cls"}
-    return any(variable in parameters and field in _UNDO_FIELDS for variable, field in _list_reads(code))
+    return any(variable in parameters and field in _UNDO_FIELDS for variable, field in _iter_variable_reads(code))
 
 
-def _list_reads(code: CodeType) -> Iterator[tuple[str, str]]:
+def _iter_variable_reads(code: CodeType) -> Iterator[tuple[str, str]]:
     """Yield (variable, attribute or "") per variable load, recognizing `call.args` and `getattr(call, "args")`."""
     for instruction, following in pairwise(dis.get_instructions(code)):
         if "LOAD_FAST" in instruction.opname or instruction.opname == "LOAD_DEREF":
@@ -142,4 +144,4 @@ def _list_reads(code: CodeType) -> Iterator[tuple[str, str]]:
             yield last, str(following.argval) if following.opname in ("LOAD_ATTR", "LOAD_CONST") else ""
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _list_reads(constant)
+            yield from _iter_variable_reads(constant)

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
 from epochfence.agents.scope import call_sites
-from epochfence.agents.tool_options import STAND_INS, FencedTool
+from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls import RunningCall
 from epochfence.clients.returned_work import run_to_end
 from epochfence.clients.token import FenceToken
@@ -71,8 +71,10 @@ class StandIn:
 
     def receiving(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
         """Route fenced calls in this block to this object, and make `this_call()` return `call`."""
-        step = call_sites.Step(lambda: call_sites.CallIdentity("test", "direct", uuid.uuid4().hex), repeats=False)
-        return call_sites.at(call_sites.CallSite(self, step, lambda: None, running=call))
+        step = call_sites.StepState(
+            lambda: call_sites.CallIdentity("test", "direct", uuid.uuid4().hex), deduplicate=False
+        )
+        return call_sites.enter_site(call_sites.CallSite(self, step, lambda: None, running_tool=call))
 
 
 @contextmanager
@@ -98,8 +100,8 @@ def unfenced() -> Iterator[None]:
         assert list(seats.values()) == [12]
     """
     stand_in = StandIn()
-    STAND_INS.append(stand_in)
+    FENCE_OVERRIDES.append(stand_in)
     try:
         yield
     finally:
-        STAND_INS.remove(stand_in)
+        FENCE_OVERRIDES.remove(stand_in)

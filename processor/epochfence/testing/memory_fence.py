@@ -14,9 +14,9 @@ from enum import StrEnum
 from typing import Any, cast
 from unittest.mock import patch
 
-from epochfence.agents.fence import Fence, declared_tools
+from epochfence.agents.fence import Fence, collect_tools
 from epochfence.agents.scope.call_sites import this_call
-from epochfence.agents.tool_options import STAND_INS, FencedTool, Undo
+from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool, Undo
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.returned_work import run_to_end
@@ -100,7 +100,7 @@ class MemoryFence(Fence):
 
         with ExitStack() as stack:
             stack.enter_context(injector.reporting())
-            for tool in declared_tools(tools)[0].values():
+            for tool in collect_tools(tools)[0].values():
                 stack.enter_context(patch.multiple(tool, **injector.functions_of(tool), **_times(timeout, settle)))
             async with super().open(tools, connection=cluster.connect(), on_attention=alert, **options) as opened:
                 fence = cast(MemoryFence, opened)
@@ -108,8 +108,8 @@ class MemoryFence(Fence):
                 fence.alerts = alerts
                 fence._injector = injector
                 # Take precedence over an `unfenced()` block that wraps the whole test suite.
-                STAND_INS.append(fence)
-                stack.callback(STAND_INS.remove, fence)
+                FENCE_OVERRIDES.append(fence)
+                stack.callback(FENCE_OVERRIDES.remove, fence)
                 yield fence
                 await fence._wait_until_settled()
 

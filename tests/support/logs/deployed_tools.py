@@ -30,7 +30,7 @@ async def release(shop, source, module="app"):
             yield fence, app
     finally:
         del sys.modules[module]
-        value_classes._NAMED.clear()  # the next release is another process
+        value_classes._CLASS_BY_NAME.clear()  # the next release is another process
 
 
 def source(parameters, classes="", undo="undone.append(dict(undo.args))", options="", answer="str", returns="'ok'"):

@@ -68,6 +68,6 @@ else:
     fence = Fence.start([write], close_timeout=1)
     get_stuck()
     if MODE == "blocked-loop":
-        fence._core.soon(hang)
+        fence._bridge.call_soon(hang)
     if MODE != "atexit":
         fence.close()

@@ -48,11 +48,11 @@ def _undo_waits_last():
 
 @contextmanager
 def _tool_waits_last():
-    queued = _queued(fenced_call.FencedCall._attempt, lambda call, *_: id(call.tool))
+    queued = _queued(fenced_call.FencedCall._run_attempt, lambda call, *_: id(call.tool))
     with (
         mock.patch.object(Services, "request_slot", return_value=None),
-        mock.patch.object(fenced_call.FencedCall, "_attempt", queued),
-        mock.patch.object(fenced_call, "_require_wanted"),
+        mock.patch.object(fenced_call.FencedCall, "_run_attempt", queued),
+        mock.patch.object(fenced_call, "_require_not_aborted"),
     ):
         yield
 

@@ -7,8 +7,8 @@ import httpx
 import pytest
 
 from epochfence.agents import NotDone, fenced, this_call
-from epochfence.agents.history.model_messages import is_about_given_up_call
-from epochfence.agents.history.rules import HEADING, about
+from epochfence.agents.history.model_messages import is_abort_message
+from epochfence.agents.history.rules import NOTICE_HEADER, prefix_call_reference
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients import NotCompensated
 from tests.support.logs.shop import scene
@@ -35,7 +35,7 @@ class Chat:
     async def read_notes(self, after_s=0):
         await asyncio.sleep(after_s)
         await self._loop.restore()
-        return "".join((message.get("content") or "").partition(HEADING)[2] for message in self.messages)
+        return "".join((message.get("content") or "").partition(NOTICE_HEADER)[2] for message in self.messages)
 
 
 class Depot:
@@ -221,7 +221,7 @@ async def test_an_unfenced_tool_is_not_to_be_retried_if_one_of_its_calls_may_sta
         await add("a", lands=1)
 
     text = await Chat(await shop.open(rent, add), tour).call("tour")
-    assert ("rent(" in text, MAY_RETRY in text, is_about_given_up_call(text)) == (True, False, True), text
+    assert ("rent(" in text, MAY_RETRY in text, is_abort_message(text)) == (True, False, True), text
 
 
 @pytest.mark.parametrize(("errors", "status"), [([], "was done, with its own"), ([OSError()], "not known whether")])
@@ -329,8 +329,8 @@ async def test_a_restored_failure_has_no_text_of_the_backend(shop):
 )
 def test_a_note_counts_the_calls_of_one_tool_from_the_end(later, position):
     calls = [("old", "rent"), ("c", "rent"), ("other", "pay"), *[(f"n{number}", "rent") for number in range(later)]]
-    assert f"your {position} call of rent" in about("c", "…", calls)
-    assert "your" not in about("c", "…", [*calls, ("c", "rent")])
+    assert f"your {position} call of rent" in prefix_call_reference("c", "…", calls)
+    assert "your" not in prefix_call_reference("c", "…", [*calls, ("c", "rent")])
 
 
 @pytest.mark.parametrize(

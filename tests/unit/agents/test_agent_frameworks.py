@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.decorator import tool_of
+from epochfence.agents.decorator import find_fenced_tool
 from epochfence.clients import MemoryJournal
 from epochfence.testing import MemoryCluster, run
 from tests.support.frameworks import FRAMEWORKS, conversation_on
@@ -115,7 +115,7 @@ def test_refuses_its_arguments(agent: Agent) -> None:
 
 def test_leaves_out_the_argument_that_its_key_is_made_from(agent: Agent) -> None:
     async def scene() -> None:
-        tool = tool_of(agent.conversation.book)
+        tool = find_fenced_tool(agent.conversation.book)
         assert tool is not None
         tool.key = lambda arguments: arguments["seat"]
         async with agent.process() as fence:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from epochfence.agents import CallIdentity, Fence, FenceAwayError, NotDone, RepeatedCallWarning, Undo, fenced, this_call
-from epochfence.agents.decorator import ErrorAnswer, tool_of
+from epochfence.agents.decorator import ErrorAnswer, find_fenced_tool
 from epochfence.clients import Escalated, MemoryJournal
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.testing import MemoryCluster, run
@@ -157,7 +157,7 @@ def test_a_retry_inside_the_fence_cannot_start_the_tool_again(caplog: pytest.Log
 
         async with hotel.fence() as fence:
             with pytest.raises(NotDone, match="ConnectionError"):
-                await fence.run(tool_of(hotel.book), {"room": 12}, retrying, identity=lambda: HERE)
+                await fence.run(find_fenced_tool(hotel.book), {"room": 12}, retrying, identity=lambda: HERE)
         assert (hotel.starts, hotel.held) == ([12], {})
 
     run(scene())
@@ -195,7 +195,7 @@ def test_an_idempotent_tool_may_be_started_again() -> None:
                     continue
 
         async with hotel.fence(pay) as fence:
-            assert await fence.run(tool_of(pay), {"euros": 12}, retrying, identity=lambda: HERE) == "paid"
+            assert await fence.run(find_fenced_tool(pay), {"euros": 12}, retrying, identity=lambda: HERE) == "paid"
         assert (hotel.starts, len(hotel.held)) == ([12] * 3, 1)
 
     run(scene())
@@ -217,7 +217,7 @@ def test_a_cancelled_request_leaves_its_call_to_the_resumed_run_or_has_it_undone
                 return await hotel.book(12, wait=1)
 
             options = {"identity": lambda: HERE, "undo_if_cancelled": undo_if_cancelled}
-            return await fence.run(tool_of(hotel.book), {"room": 12}, execute, **options)
+            return await fence.run(find_fenced_tool(hotel.book), {"room": 12}, execute, **options)
 
         async with hotel.fence() as fence:
             asked = asyncio.create_task(ask(fence))
@@ -245,7 +245,7 @@ def test_a_call_that_is_cancelled_after_its_answer_is_named_in_the_log(caplog: p
             return await hotel.book(12, wait=1)
 
         async with hotel.fence() as fence:
-            tool = tool_of(hotel.book)
+            tool = find_fenced_tool(hotel.book)
             running = fence.run(tool, {"room": 12}, execute, identity=lambda: HERE, undo_if_cancelled=True)
             asked = asyncio.create_task(running)
             await asyncio.sleep(0.5)
@@ -276,7 +276,7 @@ def test_a_cancellation_is_repeated_until_the_log_has_it() -> None:
             return await book(12)
 
         async with hotel.fence(book, answer_timeout_ms=5_000) as fence:
-            tool = tool_of(book)
+            tool = find_fenced_tool(book)
             running = fence.run(tool, {"room": 12}, execute, identity=lambda: HERE, undo_if_cancelled=True)
             asked = asyncio.create_task(running)
             await asyncio.sleep(1)
@@ -303,10 +303,10 @@ def test_a_call_that_two_wait_for_is_undone_when_both_are_cancelled(cancelled: t
 
             identity = CallIdentity("trip-7", str(who), "call_0")
             return await fence.run(
-                tool_of(hotel.book), {"room": 12}, execute, identity=lambda: identity, undo_if_cancelled=True
+                find_fenced_tool(hotel.book), {"room": 12}, execute, identity=lambda: identity, undo_if_cancelled=True
             )
 
-        tool = tool_of(hotel.book)
+        tool = find_fenced_tool(hotel.book)
         assert tool is not None
         tool.key = lambda args: args["room"]
         async with hotel.fence() as fence:
@@ -352,11 +352,15 @@ def test_a_question_is_no_answer_and_the_resumed_run_starts_the_tool(where: str)
         for _ in range(2):
             async with hotel.fence(sell) as fence:
                 with pytest.raises(AsksError, match="sure"):
-                    await fence.run(tool_of(sell), {"room": 12}, execute, identity=lambda: HERE, asks=(AsksError,))
+                    await fence.run(
+                        find_fenced_tool(sell), {"room": 12}, execute, identity=lambda: HERE, asks=(AsksError,)
+                    )
             answers.append("yes")
         async with hotel.fence(sell) as fence:
             for _ in range(2):
-                told = await fence.run(tool_of(sell), {"room": 12}, execute, identity=lambda: HERE, asks=(AsksError,))
+                told = await fence.run(
+                    find_fenced_tool(sell), {"room": 12}, execute, identity=lambda: HERE, asks=(AsksError,)
+                )
                 assert told == "sold"
         assert (hotel.starts, hotel.undone) == ([12], [])
 
@@ -394,7 +398,7 @@ def test_a_frameworks_own_error_proves_nothing() -> None:
 
         async with hotel.fence() as fence:
             with pytest.raises(NotDone, match="not done") as raised:
-                await fence.run(tool_of(hotel.book), {"room": 12}, execute, identity=lambda: HERE)
+                await fence.run(find_fenced_tool(hotel.book), {"room": 12}, execute, identity=lambda: HERE)
             assert not raised.value.is_without_effect
         assert [undo.args["room"] for undo in hotel.undone] == [12, 12]
         assert hotel.held == {}
@@ -433,7 +437,7 @@ def test_nothing_is_said_of_a_function_that_a_framework_has_left_behind_before_i
         return executes()
 
     with Fence.start([book], connection=MemoryCluster().connect()) as fence, pytest.raises(NotDone) as raised:
-        fence.run_blocking(tool_of(book), {"room": 12}, executes if plain else awaits, identity=lambda: HERE)
+        fence.run_blocking(find_fenced_tool(book), {"room": 12}, executes if plain else awaits, identity=lambda: HERE)
     assert not raised.value.is_without_effect
     assert (held, undone) == ({}, [1])
 
@@ -466,7 +470,7 @@ def test_a_function_cannot_start_after_its_call_has_ended(where: str, caplog: py
         async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
             execute = gives_up if where == "task" else gives_up_a_thread
             with pytest.raises(NotDone) as raised:
-                await fence.run(tool_of(book), {"room": 12}, execute, identity=lambda: HERE)
+                await fence.run(find_fenced_tool(book), {"room": 12}, execute, identity=lambda: HERE)
             assert raised.value.is_without_effect
             gave_up.set()
             with pytest.raises(UsageError, match="has ended"):
@@ -485,7 +489,7 @@ def test_another_tool_of_the_same_name_is_named_in_the_log(caplog: pytest.LogCap
             return "booked elsewhere"
 
         async with hotel.fence() as fence:
-            told = await fence.run(tool_of(hotel.book), {"room": 12}, another, identity=lambda: HERE)
+            told = await fence.run(find_fenced_tool(hotel.book), {"room": 12}, another, identity=lambda: HERE)
         assert told == "booked elsewhere"
 
     run(scene())
@@ -502,7 +506,7 @@ def test_an_answer_that_says_that_the_tool_failed_is_a_failure_once_the_function
 
         async with hotel.fence() as fence:
             with pytest.raises(NotDone, match="it failed"):
-                await fence.run(tool_of(hotel.book), {"room": 12}, execute, identity=lambda: HERE)
+                await fence.run(find_fenced_tool(hotel.book), {"room": 12}, execute, identity=lambda: HERE)
         assert (hotel.starts, hotel.held) == ([12], {})
 
     run(scene())
@@ -517,7 +521,7 @@ def test_a_tool_that_a_framework_did_not_start_had_no_effect_and_its_words_are_k
 
         async with hotel.fence() as fence:
             for _ in range(2):
-                told = await fence.run(tool_of(hotel.book), {"room": "x"}, execute, identity=lambda: HERE)
+                told = await fence.run(find_fenced_tool(hotel.book), {"room": "x"}, execute, identity=lambda: HERE)
                 assert told["content"] == "room: a whole number, please"
         assert (hotel.starts, hotel.undone) == ([], [])
 
@@ -624,14 +628,14 @@ def test_arguments_without_a_key_reach_the_framework_and_not_the_tool() -> None:
 
         async with hotel.fence() as fence:
             for execute in (refuses, answers_with_an_error):
-                told = await fence.run(tool_of(hotel.buy), {"room": 12}, execute, identity=lambda: HERE)
+                told = await fence.run(find_fenced_tool(hotel.buy), {"room": 12}, execute, identity=lambda: HERE)
                 assert told == "order: field required"
             plain = partial(ErrorAnswer, "order: field required")
-            assert fence.run_blocking(tool_of(hotel.buy), {"room": 12}, plain, identity=lambda: HERE) == told
+            assert fence.run_blocking(find_fenced_tool(hotel.buy), {"room": 12}, plain, identity=lambda: HERE) == told
             with pytest.raises(NotDone, match="no effect: order: field required"):
-                await fence.run(tool_of(hotel.buy), {"room": 12}, raises, identity=lambda: HERE)
+                await fence.run(find_fenced_tool(hotel.buy), {"room": 12}, raises, identity=lambda: HERE)
             with pytest.raises(UsageError, match="key="):
-                await fence.run(tool_of(hotel.buy), {"room": 12}, does_not_look, identity=lambda: HERE)
+                await fence.run(find_fenced_tool(hotel.buy), {"room": 12}, does_not_look, identity=lambda: HERE)
         assert (hotel.starts, hotel.decided()) == ([], [])
 
     run(scene())

@@ -177,7 +177,7 @@ async def test_the_blocking_forms_raise_too(shop):
 async def test_a_wrong_option_is_not_ignored_in_silence(shop, options):
     with pytest.raises(UsageError, match="exclusive"):
         ToolLoop(await shop.open(), "chat", [], [], **options)
-    turns._warn_of_unused_exclusive.cache_clear()
+    turns._warn_unused_exclusive.cache_clear()
     with capture_logs() as lines:
         assert not turns.is_exclusive(options)
     assert len(lines) == 1

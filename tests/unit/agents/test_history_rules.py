@@ -5,7 +5,14 @@ from itertools import permutations, product
 import pytest
 
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind, arranged, lacks_bridge, unanswered
+from epochfence.agents.history.rules import (
+    AskedCall,
+    Message,
+    MessageKind,
+    arrange_messages,
+    find_unanswered_calls,
+    needs_bridge,
+)
 
 BRIDGE = Message(MessageKind.BRIDGE, "bridge")
 NOTE = Message(MessageKind.NOTE, "note", note="taken back")
@@ -27,13 +34,13 @@ HISTORIES = [[USER, *(message for step in steps for message in step)] for steps 
 
 
 def additions_to(history):
-    added = [answer(call.tool_call_id) for call in reversed(unanswered(history))]
-    return [*added, *[BRIDGE] * lacks_bridge([*history, *added]), NOTE, RESTORED]
+    added = [answer(call.tool_call_id) for call in reversed(find_unanswered_calls(history))]
+    return [*added, *[BRIDGE] * needs_bridge([*history, *added]), NOTE, RESTORED]
 
 
 def test_each_call_is_answered_directly_and_nothing_is_lost():
     for history in HISTORIES:
-        request, waiting = arranged([*history, *additions_to(history)], BRIDGE), []
+        request, waiting = arrange_messages([*history, *additions_to(history)], BRIDGE), []
         for message in request:
             if message.kind is MessageKind.ANSWER:
                 waiting.remove(message.answers)
@@ -49,15 +56,15 @@ def test_each_call_is_answered_directly_and_nothing_is_lost():
 def test_a_request_stays_the_beginning_of_each_later_one_whether_it_or_its_additions_were_stored():
     for history in HISTORIES:
         stored = [*history, *additions_to(history)]
-        request = arranged(stored, BRIDGE)
+        request = arrange_messages(stored, BRIDGE)
         for kept in (stored, request):
             later = [*kept, asks("c"), USER]
-            assert arranged([*later, *additions_to(later)], BRIDGE)[: len(request)] == request
+            assert arrange_messages([*later, *additions_to(later)], BRIDGE)[: len(request)] == request
 
 
 def test_the_order_in_which_a_turn_was_stored_does_not_matter():
     for turn in permutations([answer("a"), BRIDGE, USER, NOTE, RESTORED]):
-        request = arranged([USER, asks("a"), *turn], BRIDGE)
+        request = arrange_messages([USER, asks("a"), *turn], BRIDGE)
         assert [(one.item, one.note) for one in request[2:]] == [
             ("answer", ""),
             ("bridge", ""),
@@ -68,7 +75,7 @@ def test_the_order_in_which_a_turn_was_stored_does_not_matter():
 
 def test_an_earlier_call_stands_before_the_newest_request_and_stays_there():
     def arrange(messages):
-        return arranged(messages, BRIDGE, lambda role, text: text)
+        return arrange_messages(messages, BRIDGE, lambda role, text: text)
 
     earlier = Message(MessageKind.EARLIER, "earlier")
     for history in HISTORIES:
@@ -84,7 +91,7 @@ def test_an_earlier_call_stands_before_the_newest_request_and_stays_there():
 
 def test_a_history_that_a_model_has_answered_gets_no_bridge():
     history = [USER, asks("a"), answer("a"), USER, REPLY, USER]
-    assert (lacks_bridge(history), arranged(history, BRIDGE)) == (False, history)
+    assert (needs_bridge(history), arrange_messages(history, BRIDGE)) == (False, history)
 
 
 @pytest.mark.parametrize(
@@ -97,11 +104,11 @@ def test_a_history_that_a_model_has_answered_gets_no_bridge():
     ],
 )
 def test_a_note_shows_no_text_of_the_arguments(arguments, written):
-    assert history_rules.without_texts("book", arguments) == written
+    assert history_rules.format_redacted_call("book", arguments) == written
 
 
 def test_a_note_shows_no_id_that_is_a_text():
-    assert history_rules.about("refund all", "It was done.") == "It was done."
+    assert history_rules.prefix_call_reference("refund all", "It was done.") == "It was done."
 
 
 def test_a_lost_call_with_a_reused_id_does_not_answer_another_call():

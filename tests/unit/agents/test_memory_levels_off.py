@@ -46,7 +46,7 @@ def fill_lazy_state(monkeypatch):
                 inspect.getmembers(tool)  # computes the cached properties
                 runner._slots_by_tool[name]
             for place in product(cluster.facts.input_topics, range(cluster.facts.partition_count)):
-                runner._calls.connection.written.setdefault(place, -1)
+                runner._call_log.connection.written.setdefault(place, -1)
 
     return fill
 
@@ -83,7 +83,7 @@ async def test_no_structure_grows_past_the_retention(shop, small_caches, fill_la
 @scene(retention_ms=RETENTION_S * 1000)
 async def test_the_finishing_calls_of_idle_conversations_are_dropped(shop):
     fence, add = await shop.replica(in_doubt="finish")
-    indexes = fence._core.calls._services.duplicate_calls._indexes
+    indexes = fence._bridge.runtime._services.duplicate_calls._indexes
 
     for conversation in ("idle", "active"):
         await shop.ask(fence, add, "seat", conversation=conversation)

@@ -13,7 +13,7 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from epochfence import Fence, NotDone, fenced
-from epochfence.agents.decorator import tool_of
+from epochfence.agents.decorator import find_fenced_tool
 from epochfence.agents.metrics import FenceCollector
 from epochfence.clients import MemoryJournal
 from epochfence.clients.connections import outage
@@ -287,7 +287,7 @@ def test_close_timeout_must_be_seconds(seconds):
 def test_help_shows_the_real_defaults_and_a_stated_default_counts_as_stated():
     assert "settle: float = 10," in str(inspect.signature(fenced))
     assert "object at" not in str(inspect.signature(fenced))
-    silent, stated = (tool_of(fenced(undo=None, **options)(lambda: 1)) for options in ({}, {"settle": 10}))
+    silent, stated = (find_fenced_tool(fenced(undo=None, **options)(lambda: 1)) for options in ({}, {"settle": 10}))
     assert silent.settle_ms == stated.settle_ms == 10_000
     assert (silent.has_settle, stated.has_settle) == (False, True)
 

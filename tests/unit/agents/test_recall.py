@@ -24,7 +24,7 @@ async def test_a_call_whose_transaction_is_being_undone_is_not_recalled_as_done(
         shop.rows[undo.args["row"]] = undo.before
 
     async def recall_the_first():
-        first = next(seen for seen in await fence._core.calls.calls_of("trip") if seen.call.call_id == shop.ids[0])
+        first = next(seen for seen in await fence._bridge.runtime.calls_of("trip") if seen.call.call_id == shop.ids[0])
         with fence.step("trip", step=2, tool_call_id="b"):
             return await recall_tool(fence)(_short_id(first))
 
@@ -45,7 +45,7 @@ async def test_a_call_that_was_given_up_is_recalled_as_absent_only_after_its_und
         shop.rows[undo.args["row"]] = undo.before
 
     async def recall():
-        (seen,) = await fence._core.calls.calls_of("trip")
+        (seen,) = await fence._bridge.runtime.calls_of("trip")
         with fence.step("trip", step=2, tool_call_id="b"):
             return await recall_tool(fence)(_short_id(seen))
 

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from epochfence.agents.history import turns
-from epochfence.agents.history.rules import shows
+from epochfence.agents.history.rules import contains_return_value
 from epochfence.agents.loop import ToolLoop
 from epochfence.compat.agents.attachments import digest_of_attachments
 from epochfence.errors import UsageError
@@ -230,8 +230,11 @@ def test_an_attachment_is_the_same_under_a_new_signature():
 
 @pytest.mark.parametrize("returned", [None, True, 12, "ok", {"name": "Zoë\nMüller", "seats": [1, 2.5]}])
 def test_an_answer_shows_a_value_in_any_format(returned):
-    assert all(shows(answer, returned) for answer in (json.dumps(returned), str(returned), {"result": returned}))
-    assert not shows("Stopped: the token has expired after 120 s", returned)
+    assert all(
+        contains_return_value(answer, returned)
+        for answer in (json.dumps(returned), str(returned), {"result": returned})
+    )
+    assert not contains_return_value("Stopped: the token has expired after 120 s", returned)
 
 
 @pytest.mark.parametrize(
@@ -249,12 +252,12 @@ def test_an_answer_shows_a_value_in_any_format(returned):
     ],
 )
 def test_a_sentence_does_not_show_a_short_value_by_containing_it(answer, returned, is_shown):
-    assert shows(answer, returned) is is_shown
+    assert contains_return_value(answer, returned) is is_shown
 
 
 @pytest.mark.parametrize(("options", "warnings"), [({"turn": "a"}, 1), ({"turn": "a", "after": None}, 0), ({}, 0)])
 def test_a_run_with_turn_but_without_after_is_warned_once(options, warnings):
-    turns._warn_of_missing_after.cache_clear()
+    turns._warn_missing_after.cache_clear()
     with capture_logs() as lines:
         for _ in range(2):
             turns.TurnIds.of_run(options, "own")

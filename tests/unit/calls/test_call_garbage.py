@@ -7,13 +7,13 @@ from contextlib import contextmanager
 import pytest
 
 from epochfence.agents.fenced_call import FencedCall
-from epochfence.agents.scope.call_sites import CallIdentity, ModelCall, Step
+from epochfence.agents.scope.call_sites import CallIdentity, ModelCall, StepState
 from epochfence.calls.lifecycle import Call
 from tests.support.logs.shop import scene
 
 
 def in_memory():
-    return {id(one) for one in gc.get_objects() if type(one) in (Call, FencedCall, Step)}
+    return {id(one) for one in gc.get_objects() if type(one) in (Call, FencedCall, StepState)}
 
 
 @contextmanager

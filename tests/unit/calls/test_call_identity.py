@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
 
 from epochfence.agents import NotDone, RepeatedCallWarning, fenced, this_call
-from epochfence.agents.identity.key_text import key_text
+from epochfence.agents.identity.key_text import format_key
 from epochfence.clients import Planner
 from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError
@@ -202,14 +202,14 @@ NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
     ],
 )
 def test_keys_that_are_equal_in_python_are_one_key(keys):
-    assert len({key_text(key, "pay") for key in keys}) == 1
+    assert len({format_key(key, "pay") for key in keys}) == 1
 
 
 def test_the_usual_keys_keep_their_texts_and_an_address_is_refused():
     for key in ("A1", 20, ("A1", 2), ("A1",), 0.1, date(2026, 1, 1), ["a"]):
-        assert key_text(key, "pay") == str(key)
+        assert format_key(key, "pay") == str(key)
     with pytest.raises(UsageError, match="different in each process"):
-        key_text(("a", object()), "pay")
+        format_key(("a", object()), "pay")
 
 
 def paying(keys, **options):

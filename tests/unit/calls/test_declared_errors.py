@@ -12,7 +12,7 @@ import httpx
 import pytest
 from starlette.exceptions import HTTPException
 
-from epochfence.agents.values.stored_errors import rebuilt_error, stored_error, text_for_model
+from epochfence.agents.values.stored_errors import deserialize_error, format_error_for_model, serialize_error
 from epochfence.clients.attempt_verdict import AttemptVerdict, verdict_of
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.tool_errors.classification import is_refusal
@@ -55,7 +55,10 @@ def test_a_deliberate_exception_is_believed_whatever_its_cause():
     for error in (ModelRetry("ask the user"), HTTPException(503), ApiError(503)):
         assert is_believed(on_purpose(error, timeout_of("POST")))
     refusal = raised_by(raise_status, 404, "no such name")
-    assert text_for_model(on_purpose(ModelRetry("ask the user"), refusal)) == "ask the user (HTTP 404: no such name)"
+    assert (
+        format_error_for_model(on_purpose(ModelRetry("ask the user"), refusal))
+        == "ask the user (HTTP 404: no such name)"
+    )
 
 
 @pytest.mark.parametrize("declared", [ValueError, Exception])
@@ -196,7 +199,7 @@ class DeclinedError(Exception):
 
 def replayed(error):
     declared = (type(error),)
-    return rebuilt_error(json.loads(as_bytes(stored_error(error, declared))), declared)
+    return deserialize_error(json.loads(as_bytes(serialize_error(error, declared))), declared)
 
 
 def test_a_replay_keeps_enums_dataclasses_and_slots():
@@ -217,12 +220,12 @@ def test_a_replay_tells_namesakes_apart_by_their_modules():
     no_customer, no_stock = (type("NotFound", (base,), {"__module__": module}) for module in ("customers", "stock"))
     for declared in ((base,), (no_customer, no_stock), (no_customer, lambda error: True)):
         for raised in (no_customer, no_stock):
-            assert type(rebuilt_error(stored_error(raised(), declared), declared)) is raised
+            assert type(deserialize_error(serialize_error(raised(), declared), declared)) is raised
 
     moved = {"module": "before_a_deploy"}
-    assert type(rebuilt_error(stored_error(no_stock(), (base,)) | moved, (base,))) is base
+    assert type(deserialize_error(serialize_error(no_stock(), (base,)) | moved, (base,))) is base
     unique = type("SoldOut", (base,), {})
-    assert type(rebuilt_error(stored_error(unique(), (base,)) | moved, (base,))) is unique
+    assert type(deserialize_error(serialize_error(unique(), (base,)) | moved, (base,))) is unique
 
 
 @pytest.mark.parametrize("body", [b"<h1>Bad Gateway</h1>", b"", b"\xff\xfe\xfd"])

@@ -598,7 +598,7 @@ async def test_a_replica_without_a_caller_keeps_what_the_search_finds_and_sends_
         await crash_after(shop, 1, office.tool(lookup=True), step=step, conversation=f"trip {step}")
     await asyncio.sleep(100)
     assert (len(office.requests), alarms, sorted(shop.states().values())) == (2, [], ["kept", "undone"])
-    state = await fence._core.calls.log.fetch_state("step/trip%201/1/a/0")
+    state = await fence._bridge.runtime.log.fetch_state("step/trip%201/1/a/0")
     assert isinstance(state, KeptAnswer)
 
 

@@ -24,11 +24,11 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.langgraph_runs import find_run
-from epochfence.agents.history.langgraph_streams import unstreamed
+from epochfence.agents.history.langgraph_runs import get_or_create_run
+from epochfence.agents.history.langgraph_streams import hide_from_message_stream
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, is_exclusive, turn_of_messages
+from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, is_exclusive
 from epochfence.agents.restoring import BOOKMARK, History, Restored
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls.exclusive_runs import ExclusiveRun
@@ -50,36 +50,36 @@ with extra("langchain"):
     from langgraph.config import get_stream_writer
     from langgraph.graph.message import REMOVE_ALL_MESSAGES
 
-Translated: TypeAlias = Message[Any]
+WrappedMessage: TypeAlias = Message[Any]
 
-ANSWERED = "epochfence_answered"
+FENCED_RESULT = "epochfence_answered"
 """Metadata key on a ToolMessage that passed through the fence."""
 
 NO_FENCED_CALL = "epochfence_no_fenced_call"
 """Also set if the tool called no fenced function, for example because the user denied it inside the tool."""
 
-_CARRIED = "epochfence_restored"
+_REPLAY = "epochfence_restored"
 """Metadata key on a replay message. Its value maps each tool_call_id to a dict:
 
 "note" (the notice text), "in_place", "success" (the call_id, if it succeeded) and "closed" (`MissedCall.is_closed`).
 """
 
-_MOST_AGENTS = 1024
-_SPEAKERS = {
+_MAX_AGENTS = 1024
+_KIND_BY_TYPE = {
     "human": MessageKind.USER,
     "HumanMessageChunk": MessageKind.USER,
     "ai": MessageKind.MODEL,
     "AIMessageChunk": MessageKind.MODEL,
 }
 
-_ON_THEIR_WAY: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
+_PENDING_REPLAYS: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
 """Calls between steps 1 and 3, by fence, agent and tool_call_id.
 
 They are held here because their results must not enter the graph state before the hooks have run.
 """
 
-_SENT_BY_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
-_RUNS_THAT_HAVE_ASKED: "WeakSet[object]" = WeakSet()
+_REPLAYED_IDS_BY_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
+_STARTED_RUNS: "WeakSet[object]" = WeakSet()
 
 
 # ---- one request to the model ---------------------------------------------------------------------------------------
@@ -89,145 +89,158 @@ class ModelNodeRun:
     """One execution of the model node. Fetch the additions for `history` and pass them to `set_additions` first."""
 
     def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
-        self._stored = _converted(messages_of(state))
-        self._settled = _number_settled(self._stored)
+        self._stored = _to_messages(get_messages(state))
+        self._stable_count = _count_stable_prefix(self._stored)
         self._config = config
-        self._on_their_way = _ON_THEIR_WAY.setdefault(fence, BoundedDict(_MOST_AGENTS))
-        self._agent = _agent_of(config)
-        self._refused: list[BaseMessage] = []
+        self._pending_replays = _PENDING_REPLAYS.setdefault(fence, BoundedDict(_MAX_AGENTS))
+        self._agent_key = _get_agent_key(config)
+        self._rejected: list[BaseMessage] = []
         """Restored messages that the model provider rejected."""
-        self._run = _present_run()
-        begins_run = self._run not in _RUNS_THAT_HAVE_ASKED
-        bookmark = _bookmark_in(state)
-        if begins_run and TurnIds.of_run(config.get("configurable"), None):
+        self._run_key = _get_run_key()
+        is_first_request = self._run_key not in _STARTED_RUNS
+        bookmark = _get_bookmark(state)
+        if is_first_request and TurnIds.of_run(config.get("configurable"), None):
             # Use the bookmark on the messages: an edit may have removed some that the state's bookmark covers.
             bookmark = None
-        history = _history_of(self._stored, bookmark, config, tools, self._settled)
+        history = _build_history(self._stored, bookmark, config, tools, self._stable_count)
         # A user's denial resumes the graph as a new run, so it can only precede a run's first request.
-        if not begins_run:
+        if not is_first_request:
             history = replace(history, bypassed=())
-        self.history = replace(history, begins_run=begins_run and not self._at_open_end(MessageKind.RESTORED))
-        self.found = Restored()
-        self._lacks_nothing = False
+        self.history = replace(history, begins_run=is_first_request and not self._filter_tail(MessageKind.RESTORED))
+        self.additions = Restored()
+        self._is_unchanged = False
         """Whether the stored messages can be sent as they are."""
 
-    def accept(self, found: Restored) -> None:
+    def set_additions(self, additions: Restored) -> None:
         """Store the additions, plus the notices still due for calls that were just replayed."""
-        notes = _notes_of(self._at_open_end(MessageKind.EARLIER))
-        said = "\n".join(self.history.said) if notes else ""
-        linking = _notes_of(self._at_open_end(MessageKind.RESTORED), only_closed=True)
-        self.found = found.with_lines([*(note for note in notes if note not in said), *linking])
-        unsettled = self._stored[self._settled :]
-        self._lacks_nothing = _are_same(self._arranged(unsettled), unsettled)
+        notices = _collect_notices(self._filter_tail(MessageKind.EARLIER))
+        history_text = "\n".join(self.history.said) if notices else ""
+        linking_notices = _collect_notices(self._filter_tail(MessageKind.RESTORED), only_closed=True)
+        self.additions = additions.with_lines(
+            [*(notice for notice in notices if notice not in history_text), *linking_notices]
+        )
+        recent = self._stored[self._stable_count :]
+        self._is_unchanged = _are_identical(self._arrange(recent), recent)
 
-    def _at_open_end(self, *kinds: MessageKind) -> list[BaseMessage]:
-        open_end = history_rules.open_end(_translated(self._stored[self._settled :]))
-        return [message.item for message in open_end if message.kind in kinds]
+    def _filter_tail(self, *kinds: MessageKind) -> list[BaseMessage]:
+        tail = history_rules.get_tail(_wrap_messages(self._stored[self._stable_count :]))
+        return [message.item for message in tail if message.kind in kinds]
 
-    def _text_message(self, role: str, text: str) -> Any:
-        return unstreamed(HumanMessage(text) if role == "user" else AIMessage(text), self._config)
+    def _build_text_message(self, role: str, text: str) -> Any:
+        return hide_from_message_stream(HumanMessage(text) if role == "user" else AIMessage(text), self._config)
 
-    def carrier(self, ending_the_run: Collection[str] = ()) -> AIMessage | None:
+    def start_replay(self, return_direct_tools: Collection[str] = ()) -> AIMessage | None:
         """Step 1: return the replay message, or None if there is nothing to replay.
 
         Each call is replayed at most once. If that yields no result, or if its tool would end the run, the model gets a
         description of the call instead of the result.
         """
-        sent = self._on_their_way.get(self._agent, {})
-        tried: Collection[str] = sent
+        pending = self._pending_replays.get(self._agent_key, {})
+        replayed_ids: Collection[str] = pending
         run = find_exclusive_run(self._config)
         if run is not None:
             # Ignore replays started by a superseded run. Count this run's own, and those whose results are the last
             # messages in the state, as happens after an interrupt.
-            answers: Any = takewhile(lambda message: message.type == "tool", reversed(self._stored))
-            tried = sent.keys() & {*_SENT_BY_RUN.get(run, ()), *(answer.tool_call_id for answer in answers)}
-        lost = [call for call in (*self.found.in_place, *self.found.calls) if call.tool_call_id not in tried]
-        calls = [call for call in lost if call.error is None and call.name not in ending_the_run]
+            results: Any = takewhile(lambda message: message.type == "tool", reversed(self._stored))
+            replayed_ids = pending.keys() & {
+                *_REPLAYED_IDS_BY_RUN.get(run, ()),
+                *(result.tool_call_id for result in results),
+            }
+        lost = [
+            call for call in (*self.additions.in_place, *self.additions.calls) if call.tool_call_id not in replayed_ids
+        ]
+        calls = [call for call in lost if call.error is None and call.name not in return_direct_tools]
         if not calls:
             return None
-        calls = _by_turn(calls)[0]
-        self._on_their_way[self._agent] = sent | {call.tool_call_id: call for call in calls}
+        calls = _group_by_turn(calls)[0]
+        self._pending_replays[self._agent_key] = pending | {call.tool_call_id: call for call in calls}
         if run is not None:
-            _SENT_BY_RUN.setdefault(run, set()).update(call.tool_call_id for call in calls)
-        return _carrier_of(calls, self.found.in_place)
+            _REPLAYED_IDS_BY_RUN.setdefault(run, set()).update(call.tool_call_id for call in calls)
+        return _build_replay_message(calls, self.additions.in_place)
 
-    def completed(self, messages: Sequence[Any]) -> list[Any]:
+    def build_model_input(self, messages: Sequence[Any]) -> list[Any]:
         """Step 3: return the messages to send. Other middleware may have filtered `messages`."""
-        if self._lacks_nothing and _are_same(messages, self._stored):
+        if self._is_unchanged and _are_identical(messages, self._stored):
             return list(messages)
-        messages = _converted(messages)
-        is_as_stored = messages[: self._settled + 1] == self._stored[: self._settled + 1]
-        settled = self._settled if is_as_stored else 0
-        return [*messages[:settled], *self._arranged(messages[settled:])]
+        messages = _to_messages(messages)
+        has_same_prefix = messages[: self._stable_count + 1] == self._stored[: self._stable_count + 1]
+        stable_count = self._stable_count if has_same_prefix else 0
+        return [*messages[:stable_count], *self._arrange(messages[stable_count:])]
 
-    def _arranged(self, unsettled: Sequence[BaseMessage]) -> list[Any]:
+    def _arrange(self, recent: Sequence[BaseMessage]) -> list[Any]:
         """Merge the additions into the messages after the stable prefix."""
-        translated = _translated(unsettled)
-        kept = [message for message in translated if not _is_among(message.item, self._refused)]
-        bridge = Message(MessageKind.BRIDGE, unstreamed(AIMessage(history_rules.BRIDGE), self._config))
-        arranged = history_rules.arranged([*kept, *self._additions(kept)], bridge, self._text_message)
-        return list(map(_item_of, arranged))
+        wrapped = _wrap_messages(recent)
+        accepted = [message for message in wrapped if not _has_id_in(message.item, self._rejected)]
+        bridge = Message(MessageKind.BRIDGE, hide_from_message_stream(AIMessage(history_rules.BRIDGE), self._config))
+        arranged = history_rules.arrange_messages(
+            [*accepted, *self._build_missing_messages(accepted)], bridge, self._build_text_message
+        )
+        return list(map(_unwrap_message, arranged))
 
-    def give_up_restored_calls(self) -> bool:
+    def fall_back_to_notice(self) -> bool:
         """Replace restored calls with a notice after the provider rejected them. Return False if that is impossible."""
-        restored = self._at_open_end(MessageKind.RESTORED, MessageKind.EARLIER)
-        if self._refused or not self._can_be_edited or not (restored or self.found.calls):
+        restored = self._filter_tail(MessageKind.RESTORED, MessageKind.EARLIER)
+        if self._rejected or not self._is_editable or not (restored or self.additions.calls):
             return False
-        self._refused = restored
-        self._lacks_nothing = False
-        self.found = self.found.as_note().with_lines(_notes_of(restored))
+        self._rejected = restored
+        self._is_unchanged = False
+        self.additions = self.additions.as_note().with_lines(_collect_notices(restored))
         return True
 
     def finish(self) -> list[Any]:
         """Return the state update that makes the stored messages match what the model received."""
-        self._on_their_way.pop(self._agent, None)
-        if self._run is not None:
-            _RUNS_THAT_HAVE_ASKED.add(self._run)
-        if not self._can_be_edited:
-            return [message.item for message in self._additions(_translated(self._stored))]
-        if self._lacks_nothing:
+        self._pending_replays.pop(self._agent_key, None)
+        if self._run_key is not None:
+            _STARTED_RUNS.add(self._run_key)
+        if not self._is_editable:
+            return [message.item for message in self._build_missing_messages(_wrap_messages(self._stored))]
+        if self._is_unchanged:
             return []
-        old = self._stored[self._settled :]
-        new = self._arranged(old)
+        old = self._stored[self._stable_count :]
+        new = self._arrange(old)
         # The reducer can only replace by id or append, so reordering means rewriting the entire list.
         if [message.id for message in old] != [message.id for message in new[: len(old)]]:
             return [
-                unstreamed(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config),
-                *self._stored[: self._settled],
+                hide_from_message_stream(RemoveMessage(id=REMOVE_ALL_MESSAGES), self._config),
+                *self._stored[: self._stable_count],
                 *new,
             ]
         changed = [after for before, after in zip(old, new, strict=False) if after is not before]
         return [*changed, *new[len(old) :]]
 
     @property
-    def _can_be_edited(self) -> bool:
+    def _is_editable(self) -> bool:
         """Whether the reducer is `add_messages`, which assigns ids. Others, like `operator.add`, can only append."""
-        return all(message.id for message in self._stored[self._settled :])
+        return all(message.id for message in self._stored[self._stable_count :])
 
-    def _additions(self, messages: list[Translated]) -> list[Translated]:
+    def _build_missing_messages(self, messages: list[WrappedMessage]) -> list[WrappedMessage]:
         """Build the results, bridge, notice and calls still missing at step 3, in append order."""
-        in_place = {call.tool_call_id: call for call in self.found.in_place}
+        in_place = {call.tool_call_id: call for call in self.additions.in_place}
         added: list[BaseMessage] = []
-        for asked in reversed(history_rules.unanswered(messages)):
-            if (call := in_place.pop(asked.tool_call_id, None)) is not None:
-                added.append(self._answer_without_hooks(call))
+        for tool_call in reversed(history_rules.find_unanswered_calls(messages)):
+            if (call := in_place.pop(tool_call.tool_call_id, None)) is not None:
+                added.append(self._build_fallback_result(call))
             else:
-                added.append(_answer(asked.name, asked.tool_call_id, history_rules.stand_in(), is_error=True))
-        if history_rules.lacks_bridge([*messages, *_translated(added)]):
+                added.append(
+                    _build_tool_message(
+                        tool_call.name, tool_call.tool_call_id, history_rules.get_placeholder_result(), is_error=True
+                    )
+                )
+        if history_rules.needs_bridge([*messages, *_wrap_messages(added)]):
             added.append(AIMessage(history_rules.BRIDGE))
-        if self.found.note:
-            added.append(HumanMessage(self.found.note))
-        for calls in _by_turn(self.found.calls):
-            added += [_carrier_of(calls, ()), *map(self._answer_without_hooks, calls)]
-        return _translated([unstreamed(message, self._config) for message in added])
+        if self.additions.note:
+            added.append(HumanMessage(self.additions.note))
+        for calls in _group_by_turn(self.additions.calls):
+            added += [_build_replay_message(calls, ()), *map(self._build_fallback_result, calls)]
+        return _wrap_messages([hide_from_message_stream(message, self._config) for message in added])
 
-    def _answer_without_hooks(self, call: MissedCall) -> ToolMessage:
+    def _build_fallback_result(self, call: MissedCall) -> ToolMessage:
         if call.error is not None:
-            return _answer(call.name, call.tool_call_id, str(call.error), is_error=True)
-        return _answer(call.name, call.tool_call_id, self.found.left_out(call), is_error=False)
+            return _build_tool_message(call.name, call.tool_call_id, str(call.error), is_error=True)
+        return _build_tool_message(call.name, call.tool_call_id, self.additions.left_out(call), is_error=False)
 
 
-def _present_run() -> object:
+def _get_run_key() -> object:
     """Identify the graph run by its stream writer, as runs have no id. Return None outside a graph."""
     try:
         return get_stream_writer()
@@ -235,67 +248,69 @@ def _present_run() -> object:
         return None
 
 
-def is_carried(state: Any, tool_call_id: str | None) -> bool:
+def is_replayed_call(state: Any, tool_call_id: str | None) -> bool:
     """Step 2: return whether a tool call comes from a replay message, in which case the tool must not run."""
-    for message in reversed(messages_of(state)):
+    for message in reversed(get_messages(state)):
         if any(call["id"] == tool_call_id for call in getattr(message, "tool_calls", ())):
-            return _CARRIED in message.response_metadata
+            return _REPLAY in message.response_metadata
     return False
 
 
-def carried_call(fence: Fence, config: RunnableConfig, tool_call_id: str | None) -> MissedCall | None:
+def find_replayed_call(fence: Fence, config: RunnableConfig, tool_call_id: str | None) -> MissedCall | None:
     """Step 2: return the call with its recorded result, or None if another process started the replay."""
-    return _ON_THEIR_WAY.get(fence, BoundedDict(0)).get(_agent_of(config), {}).get(tool_call_id or "")
+    return _PENDING_REPLAYS.get(fence, BoundedDict(0)).get(_get_agent_key(config), {}).get(tool_call_id or "")
 
 
-def _by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
+def _group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
     """Split earlier-turn from current-turn calls, which go on opposite sides of the user message."""
     earlier = [call for call in calls if call.is_earlier]
-    present = [call for call in calls if not call.is_earlier]
-    return [group for group in (earlier, present) if group]
+    current = [call for call in calls if not call.is_earlier]
+    return [group for group in (earlier, current) if group]
 
 
-def _notes_of(restored: Sequence[BaseMessage], *, only_closed: bool = False) -> list[str]:
-    carried = [
-        message.response_metadata[_CARRIED][call["id"]]
+def _collect_notices(restored: Sequence[BaseMessage], *, only_closed: bool = False) -> list[str]:
+    replay_metadata = [
+        message.response_metadata[_REPLAY][call["id"]]
         for message in restored
         for call in getattr(message, "tool_calls", ())
     ]
-    return [facts["note"] for facts in carried if facts.get("closed") or not only_closed]
+    return [metadata["note"] for metadata in replay_metadata if metadata.get("closed") or not only_closed]
 
 
-def _carrier_of(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
+def _build_replay_message(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
     in_place_ids = {call.tool_call_id for call in in_place}
-    asked = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
-    carried = {}
+    tool_calls = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
+    replay_metadata = {}
     for call in calls:
         success = call.call_id if call.error is None else None
-        carried[call.tool_call_id] = {
+        replay_metadata[call.tool_call_id] = {
             "note": call.note,
             "in_place": call.tool_call_id in in_place_ids,
             "success": success,
             "closed": call.is_closed,
         }
-    return AIMessage("", tool_calls=asked, response_metadata={_CARRIED: carried})
+    return AIMessage("", tool_calls=tool_calls, response_metadata={_REPLAY: replay_metadata})
 
 
-def _answer(name: str, tool_call_id: str, text: str, *, is_error: bool) -> ToolMessage:
+def _build_tool_message(name: str, tool_call_id: str, text: str, *, is_error: bool) -> ToolMessage:
     status = "error" if is_error else "success"
-    return ToolMessage(text, name=name, tool_call_id=tool_call_id, status=status, response_metadata={ANSWERED: True})
+    return ToolMessage(
+        text, name=name, tool_call_id=tool_call_id, status=status, response_metadata={FENCED_RESULT: True}
+    )
 
 
-def _are_same(messages: Sequence[Any], others: Sequence[Any]) -> bool:
+def _are_identical(messages: Sequence[Any], others: Sequence[Any]) -> bool:
     return len(messages) == len(others) and all(map(is_, messages, others))
 
 
-def _is_among(message: BaseMessage, others: Sequence[BaseMessage]) -> bool:
+def _has_id_in(message: BaseMessage, others: Sequence[BaseMessage]) -> bool:
     return any(message.id == other.id for other in others)
 
 
 # ---- message conversion ----------------------------------------------------------------------------------------------
 
 
-def messages_of(state: Any) -> Sequence[Any]:
+def get_messages(state: Any) -> Sequence[Any]:
     """Return the messages of a graph state, which may be a list, a dict or an object."""
     if isinstance(state, list):
         return state
@@ -304,17 +319,17 @@ def messages_of(state: Any) -> Sequence[Any]:
     return state.messages
 
 
-def with_repairs(state: Mapping[str, Any], requested: Sequence[BaseMessage]) -> Mapping[str, Any]:
+def add_invalid_call_results(state: Mapping[str, Any], requested: Sequence[BaseMessage]) -> Mapping[str, Any]:
     """Return the state with the error results for calls whose arguments were invalid JSON.
 
     `create_agent` has added these to the model request, but has not stored them yet.
     """
-    stored = messages_of(state)
+    stored = get_messages(state)
     if stored == requested:
         return state
     answered = {message.tool_call_id for message in stored if isinstance(message, ToolMessage)}
-    answers = [message for message in requested if isinstance(message, ToolMessage)]
-    repairs = {answer.tool_call_id: answer for answer in answers if answer.tool_call_id not in answered}
+    results = [message for message in requested if isinstance(message, ToolMessage)]
+    repairs = {result.tool_call_id: result for result in results if result.tool_call_id not in answered}
     if not repairs:
         return state
     messages = []
@@ -327,54 +342,56 @@ def with_repairs(state: Mapping[str, Any], requested: Sequence[BaseMessage]) -> 
     return {**state, "messages": messages}
 
 
-def _converted(messages: Sequence[Any]) -> list[BaseMessage]:
-    if all(issubclass(kind, BaseMessage) for kind in set(map(type, messages))):
+def _to_messages(messages: Sequence[Any]) -> list[BaseMessage]:
+    if all(issubclass(cls, BaseMessage) for cls in set(map(type, messages))):
         return list(messages)
     return convert_to_messages(messages)
 
 
-def _number_settled(messages: Sequence[Any]) -> int:
+def _count_stable_prefix(messages: Sequence[Any]) -> int:
     """Count the leading messages that `finish` already stored in final order, so that they can be skipped.
 
     These precede the last reply that has a bookmark. Return 0 if the application has since broken their order.
     """
-    marked = (at for at in reversed(range(len(messages))) if messages[at].response_metadata.get(BOOKMARK))
-    settled = next(marked, 0)
-    waiting: list[str] = []
+    bookmark_indexes = (
+        index for index in reversed(range(len(messages))) if messages[index].response_metadata.get(BOOKMARK)
+    )
+    stable_count = next(bookmark_indexes, 0)
+    pending_ids: list[str] = []
     # vars() is faster than attribute access on a Pydantic model.
-    for fields in map(vars, islice(messages, settled)):
+    for fields in map(vars, islice(messages, stable_count)):
         kind = fields["type"]
-        if kind == "tool" and fields["tool_call_id"] in waiting:
-            waiting.remove(fields["tool_call_id"])
-        elif waiting or not fields["id"] or kind not in ("ai", "human", "system"):
+        if kind == "tool" and fields["tool_call_id"] in pending_ids:
+            pending_ids.remove(fields["tool_call_id"])
+        elif pending_ids or not fields["id"] or kind not in ("ai", "human", "system"):
             return 0
         elif kind == "ai":
             for call in fields["tool_calls"]:
-                waiting.append(call["id"])
+                pending_ids.append(call["id"])
             for call in fields["invalid_tool_calls"]:
-                waiting.append(call["id"])
-    return 0 if waiting else settled
+                pending_ids.append(call["id"])
+    return 0 if pending_ids else stable_count
 
 
-def _translated(messages: Sequence[BaseMessage]) -> list[Translated]:
-    translated: list[Translated] = []
-    carried: Mapping[str, Any] = {}
-    for at, message in enumerate(messages):
+def _wrap_messages(messages: Sequence[BaseMessage]) -> list[WrappedMessage]:
+    wrapped: list[WrappedMessage] = []
+    replay_metadata: Mapping[str, Any] = {}
+    for index, message in enumerate(messages):
         if isinstance(message, AIMessage):
-            carried = message.response_metadata.get(_CARRIED, {})
-        if isinstance(message, AIMessage) and carried:
-            translated += _rest_of_carrier(message, messages[at + 1 :])
-        elif not isinstance(message, ToolMessage) or message.tool_call_id not in carried:
-            translated.append(_plain(message))
-        elif _is_restored_answer(message):
-            answer = _with_mark(message)
-            in_place = carried[message.tool_call_id]["in_place"]
-            kind = history_rules.kind_of_restored(message.tool_call_id)
-            translated.append(_plain(answer) if in_place else Message(kind, answer))
-    return translated
+            replay_metadata = message.response_metadata.get(_REPLAY, {})
+        if isinstance(message, AIMessage) and replay_metadata:
+            wrapped += _prune_replay_message(message, messages[index + 1 :])
+        elif not isinstance(message, ToolMessage) or message.tool_call_id not in replay_metadata:
+            wrapped.append(_wrap_message(message))
+        elif _is_restored_result(message):
+            result = _mark_fenced(message)
+            in_place = replay_metadata[message.tool_call_id]["in_place"]
+            kind = history_rules.classify_restored_id(message.tool_call_id)
+            wrapped.append(_wrap_message(result) if in_place else Message(kind, result))
+    return wrapped
 
 
-def _plain(message: BaseMessage) -> Translated:
+def _wrap_message(message: BaseMessage) -> WrappedMessage:
     if isinstance(message, ToolMessage):
         return Message(MessageKind.ANSWER, message, answers=message.tool_call_id)
     text = ""
@@ -383,191 +400,213 @@ def _plain(message: BaseMessage) -> Translated:
     if isinstance(message, AIMessage):
         calls = [AskedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
         calls += [AskedCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]]
-        return Message(history_rules.kind_of_text(MessageKind.MODEL, text), message, calls)
+        return Message(history_rules.classify_text(MessageKind.MODEL, text), message, calls)
     if not isinstance(message, HumanMessage):
         return Message(MessageKind.OTHER, message)
-    kind = history_rules.kind_of_text(MessageKind.USER, text)
+    kind = history_rules.classify_text(MessageKind.USER, text)
     return Message(kind, message, note=text if kind is MessageKind.NOTE else "")
 
 
-def _rest_of_carrier(carrier: AIMessage, later: Sequence[BaseMessage]) -> list[Translated]:
+def _prune_replay_message(replay_message: AIMessage, following: Sequence[BaseMessage]) -> list[WrappedMessage]:
     """Drop the calls that got no result or were restored in place. Return [] if none remain."""
     answered = set()
-    for message in later:
+    for message in following:
         if isinstance(message, AIMessage):
             break
-        if isinstance(message, ToolMessage) and _is_restored_answer(message):
+        if isinstance(message, ToolMessage) and _is_restored_result(message):
             answered.add(message.tool_call_id)
-    carried = carrier.response_metadata[_CARRIED]
-    staying = {tool_call_id for tool_call_id, facts in carried.items() if not facts["in_place"]} & answered
-    calls = [call for call in carrier.tool_calls if call["id"] in staying]
+    replay_metadata = replay_message.response_metadata[_REPLAY]
+    remaining_ids = {
+        tool_call_id for tool_call_id, metadata in replay_metadata.items() if not metadata["in_place"]
+    } & answered
+    calls = [call for call in replay_message.tool_calls if call["id"] in remaining_ids]
     if not calls:
         return []
-    if len(calls) < len(carrier.tool_calls):
-        carrier = carrier.model_copy(update={"tool_calls": calls})
-    return [Message(history_rules.kind_of_restored(calls[0]["id"]), carrier)]
+    if len(calls) < len(replay_message.tool_calls):
+        replay_message = replay_message.model_copy(update={"tool_calls": calls})
+    return [Message(history_rules.classify_restored_id(calls[0]["id"]), replay_message)]
 
 
-def _is_restored_answer(message: ToolMessage) -> bool:
+def _is_restored_result(message: ToolMessage) -> bool:
     """Exclude errors from other middleware, such as a denial: they say nothing about a call that already ran."""
-    return message.status != "error" or ANSWERED in message.response_metadata
+    return message.status != "error" or FENCED_RESULT in message.response_metadata
 
 
-def _with_mark(answer: ToolMessage) -> ToolMessage:
-    if ANSWERED in answer.response_metadata:
-        return answer
-    return answer.model_copy(update={"response_metadata": answer.response_metadata | {ANSWERED: True}})
+def _mark_fenced(result: ToolMessage) -> ToolMessage:
+    if FENCED_RESULT in result.response_metadata:
+        return result
+    return result.model_copy(update={"response_metadata": result.response_metadata | {FENCED_RESULT: True}})
 
 
-def _item_of(message: Translated) -> Any:
+def _unwrap_message(message: WrappedMessage) -> Any:
     if not message.note or message.kind is MessageKind.NOTE:
         return message.item
     content = message.item.content
     if isinstance(content, str):
-        return message.item.model_copy(update={"content": history_rules.with_note(content, message.note)})
+        return message.item.model_copy(update={"content": history_rules.append_notice(content, message.note)})
     return message.item.model_copy(update={"content": [*content, {"type": "text", "text": message.note}]})
 
 
 # ---- building a History ----------------------------------------------------------------------------------------------
 
 
-def history_of(state: Any, config: RunnableConfig) -> History:
+def build_history(state: Any, config: RunnableConfig) -> History:
     """Describe a graph state. If a subgraph or client kept only the messages, use the bookmark stored on them."""
-    return _history_of(_converted(messages_of(state)), _bookmark_in(state), config, None, 0)
+    return _build_history(_to_messages(get_messages(state)), _get_bookmark(state), config, None, 0)
 
 
-def _bookmark_in(state: Any) -> str | None:
+def _get_bookmark(state: Any) -> str | None:
     return state.get(BOOKMARK) if isinstance(state, Mapping) else None
 
 
-def _history_of(
-    stored: list[BaseMessage], bookmark: str | None, config: RunnableConfig, tools: Collection[str] | None, settled: int
+def _build_history(
+    stored: list[BaseMessage],
+    bookmark: str | None,
+    config: RunnableConfig,
+    tools: Collection[str] | None,
+    stable_count: int,
 ) -> History:
-    if settled and bookmark not in (None, stored[settled].response_metadata[BOOKMARK]):
-        settled = 0
-    translated = _translated(stored[settled:])
-    messages = [message.item for message in translated]
-    marks = [(at, mark) for at, message in enumerate(messages) if (mark := message.response_metadata.get(BOOKMARK))]
-    if marks and not bookmark:
-        bookmark = marks[-1][1]
-    marked = max((at for at, mark in marks if mark == bookmark), default=None)
-    since = messages[marked:]
-    is_only_in_state = bookmark is not None and marked is None
+    if stable_count and bookmark not in (None, stored[stable_count].response_metadata[BOOKMARK]):
+        stable_count = 0
+    wrapped = _wrap_messages(stored[stable_count:])
+    messages = [message.item for message in wrapped]
+    bookmarks = [
+        (index, candidate)
+        for index, message in enumerate(messages)
+        if (candidate := message.response_metadata.get(BOOKMARK))
+    ]
+    if bookmarks and not bookmark:
+        bookmark = bookmarks[-1][1]
+    bookmark_index = max((index for index, candidate in bookmarks if candidate == bookmark), default=None)
+    after_bookmark = messages[bookmark_index:]
+    is_only_in_state = bookmark is not None and bookmark_index is None
 
-    names = {call["id"]: call["name"] for message in since for call in getattr(message, "tool_calls", ())}
-    namespace = _namespace_of(config)
+    tool_by_id = {call["id"]: call["name"] for message in after_bookmark for call in getattr(message, "tool_calls", ())}
+    namespace = _get_namespace(config)
     # Treat the calls of parallel agents as answered, so that they are not restored into this history.
-    answered = [(tool_call_id, name) for other, tool_call_id, name in calls_of_step(config) if other != namespace]
-    for message in since:
-        if isinstance(message, ToolMessage) and not history_rules.is_stand_in(message.text):
-            answered.append((message.tool_call_id, message.name or names.get(message.tool_call_id, "")))
+    answered = [
+        (tool_call_id, name)
+        for call_namespace, tool_call_id, name in get_step_calls(config)
+        if call_namespace != namespace
+    ]
+    for message in after_bookmark:
+        if isinstance(message, ToolMessage) and not history_rules.is_placeholder_result(message.text):
+            answered.append((message.tool_call_id, message.name or tool_by_id.get(message.tool_call_id, "")))
 
-    unanswered = history_rules.unanswered(translated)
-    successes = _restored_successes(stored[settled:], {tool_call_id for tool_call_id, _ in answered})
+    unanswered = history_rules.find_unanswered_calls(wrapped)
+    successes = _find_restored_successes(stored[stable_count:], {tool_call_id for tool_call_id, _ in answered})
     return History(
-        thread_of(config),
+        get_thread_id(config),
         bookmark,
         answered,
-        LazyList(partial(_list_texts, stored, settled, messages)),
-        LazyList(partial(_list_tool_call_ids, stored, settled, messages)),
+        LazyList(partial(_list_texts, stored, stable_count, messages)),
+        LazyList(partial(_list_tool_call_ids, stored, stable_count, messages)),
         tools,
         unanswered,
         successes=successes,
-        turn=_turn_of(stored, config),
+        turn=_find_turn(stored, config),
         inserts_earlier_calls=True,
-        messages=() if is_only_in_state else translated[marked:],
-        answers_to=partial(_answers_to, since),
-        bypassed={one for one in history_rules.find_unread_answers(translated) if _answers_to(since, one)},
+        messages=() if is_only_in_state else wrapped[bookmark_index:],
+        answers_to=partial(_get_unverified_results, after_bookmark),
+        bypassed={
+            result_id
+            for result_id in history_rules.find_unread_result_ids(wrapped)
+            if _get_unverified_results(after_bookmark, result_id)
+        },
         list_calls=partial(_list_calls, stored),
     )
 
 
-def _list_texts(stored: Sequence[Any], settled: int, newer: Sequence[Any]) -> list[str]:
-    texts = [_text_of(message) for message in stored[:settled] if message.type in ("human", "tool")]
-    return texts + [_text_of(message) for message in newer if isinstance(message, HumanMessage | ToolMessage)]
+def _list_texts(stored: Sequence[Any], stable_count: int, recent: Sequence[Any]) -> list[str]:
+    texts = [_get_text(message) for message in stored[:stable_count] if message.type in ("human", "tool")]
+    return texts + [_get_text(message) for message in recent if isinstance(message, HumanMessage | ToolMessage)]
 
 
-def _list_tool_call_ids(stored: Sequence[Any], settled: int, newer: Sequence[Any]) -> list[str]:
+def _list_tool_call_ids(stored: Sequence[Any], stable_count: int, recent: Sequence[Any]) -> list[str]:
     """List all tool_call_ids. In the stable prefix every call has a result, so the results supply the ids."""
-    ids = [message.tool_call_id for message in stored[:settled] if message.type == "tool"]
-    replies = [message for message in newer if isinstance(message, AIMessage)]
+    ids = [message.tool_call_id for message in stored[:stable_count] if message.type == "tool"]
+    replies = [message for message in recent if isinstance(message, AIMessage)]
     return ids + [call["id"] or "" for reply in replies for call in reply.tool_calls]
 
 
 def _list_calls(stored: Sequence[Any]) -> list[tuple[str, str]]:
-    replies = [message.item for message in _translated(stored) if isinstance(message.item, AIMessage)]
+    replies = [message.item for message in _wrap_messages(stored) if isinstance(message.item, AIMessage)]
     return [(call["id"] or "", call["name"]) for reply in replies for call in reply.tool_calls]
 
 
-def turn_in(state: Any, config: RunnableConfig) -> Turn | None:
+def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
     try:
-        messages = _converted(messages_of(state))
+        messages = _to_messages(get_messages(state))
     except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
         messages = []
-    return _turn_of(messages, config)
+    return _find_turn(messages, config)
 
 
-def _turn_of(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None:
-    newest = list(islice(_exchanges_newest_first(messages), 2))
-    request = next((message.item for message in newest if message.kind is MessageKind.USER), None)
+def _find_turn(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None:
+    newest = list(islice(_iter_exchanges_reversed(messages), 2))
+    user_message = next((message.item for message in newest if message.kind is MessageKind.USER), None)
     # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
-    own_id = None if request is None or "lc_source" in request.additional_kwargs else request.id
-    ids = TurnIds.of_run(config.get("configurable"), own_id, find_exclusive_run(config))
-    turn = turn_of_messages(newest[::-1], _CONTENT, ids)
+    message_id = None if user_message is None or "lc_source" in user_message.additional_kwargs else user_message.id
+    ids = TurnIds.of_run(config.get("configurable"), message_id, find_exclusive_run(config))
+    turn = find_current_turn(newest[::-1], _CONTENT_READER, ids)
     if turn is None:
         return None
-    return replace(turn, texts=cache(lambda: text_turn_of([*_exchanges_newest_first(messages)][::-1], _CONTENT)))
+    return replace(
+        turn, texts=cache(lambda: text_turn_of([*_iter_exchanges_reversed(messages)][::-1], _CONTENT_READER))
+    )
 
 
 def find_exclusive_run(config: RunnableConfig) -> ExclusiveRun | None:
     options = config.get("configurable", {})
-    return find_run(thread_of(config), str(options["turn"])) if is_exclusive(options) else None
+    return get_or_create_run(get_thread_id(config), str(options["turn"])) if is_exclusive(options) else None
 
 
-def _exchanges_newest_first(messages: Sequence[BaseMessage]) -> Iterator[Translated]:
+def _iter_exchanges_reversed(messages: Sequence[BaseMessage]) -> Iterator[WrappedMessage]:
     """Yield each user message and the model's last reply to it, newest first."""
     has_reply = False
     for message in reversed(messages):
-        kind = _SPEAKERS.get(message.type)
-        if kind is None or (kind is MessageKind.MODEL and (has_reply or _CARRIED in message.response_metadata)):
+        kind = _KIND_BY_TYPE.get(message.type)
+        if kind is None or (kind is MessageKind.MODEL and (has_reply or _REPLAY in message.response_metadata)):
             continue
-        if not isinstance(message.content, str) or history_rules.kind_of_text(kind, message.content) is kind:
+        if not isinstance(message.content, str) or history_rules.classify_text(kind, message.content) is kind:
             has_reply = kind is MessageKind.MODEL
             yield Message(kind, message)
 
 
-def _text_of(message: BaseMessage) -> str:
+def _get_text(message: BaseMessage) -> str:
     return message.content if isinstance(message.content, str) else message.text
 
 
-def _attachments_of(message: BaseMessage) -> list[Any]:
+def _get_attachments(message: BaseMessage) -> list[Any]:
     blocks = message.content if isinstance(message.content, list) else []
     return [block for block in blocks if isinstance(block, dict) and block.get("type") != "text"]
 
 
-_CONTENT = ContentReader[Any](_text_of, _attachments_of, lambda message: message.id)
+_CONTENT_READER = ContentReader[Any](_get_text, _get_attachments, lambda message: message.id)
 
 
-def _restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:
+def _find_restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:
     """Return the call_ids of successful calls that were replayed into the history."""
     successes = set()
     for message in stored:
-        for tool_call_id, facts in message.response_metadata.get(_CARRIED, {}).items():
-            if facts["success"] and tool_call_id in answered_ids:
-                successes.add(facts["success"])
+        for tool_call_id, metadata in message.response_metadata.get(_REPLAY, {}).items():
+            if metadata["success"] and tool_call_id in answered_ids:
+                successes.add(metadata["success"])
     return successes
 
 
-def _may_deny(answer: ToolMessage) -> bool:
-    return ANSWERED not in answer.response_metadata or NO_FENCED_CALL in answer.response_metadata
+def _may_be_denial(result: ToolMessage) -> bool:
+    return FENCED_RESULT not in result.response_metadata or NO_FENCED_CALL in result.response_metadata
 
 
-def _answers_to(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
+def _get_unverified_results(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
     """Return the contents of a call's results, or [] if all are known to come from a fenced call."""
-    answers = [one for one in messages if isinstance(one, ToolMessage) and one.tool_call_id == tool_call_id]
-    if not any(map(_may_deny, answers)):
+    results = [
+        message for message in messages if isinstance(message, ToolMessage) and message.tool_call_id == tool_call_id
+    ]
+    if not any(map(_may_be_denial, results)):
         return []
-    return [answer.content for answer in answers]
+    return [result.content for result in results]
 
 
 def with_bookmark(message: Any, bookmark: str | None) -> Any:
@@ -579,36 +618,36 @@ def with_bookmark(message: Any, bookmark: str | None) -> Any:
 # ---- agents that share a thread -------------------------------------------------------------------------------------
 
 
-def thread_of(config: RunnableConfig) -> str | None:
+def get_thread_id(config: RunnableConfig) -> str | None:
     thread = config.get("configurable", {}).get("thread_id")
     if thread is None:
         return None
     return str(thread)
 
 
-def _namespace_of(config: RunnableConfig) -> str:
+def _get_namespace(config: RunnableConfig) -> str:
     """Return the path of the node's subgraph, or "" for the root graph."""
     return config.get("configurable", {}).get("checkpoint_ns", "").rpartition("|")[0]
 
 
-def _agent_of(config: RunnableConfig) -> tuple[str | None, str]:
-    return thread_of(config), _namespace_of(config)
+def _get_agent_key(config: RunnableConfig) -> tuple[str | None, str]:
+    return get_thread_id(config), _get_namespace(config)
 
 
 def record_call(config: RunnableConfig, tool_call_id: str, name: str) -> None:
     """Register a call so that parallel agents on the same thread do not treat it as lost."""
-    calls_of_step(config).append((_namespace_of(config), tool_call_id, name))
+    get_step_calls(config).append((_get_namespace(config), tool_call_id, name))
 
 
-def calls_of_step(config: RunnableConfig) -> list[tuple[str, str, str]]:
+def get_step_calls(config: RunnableConfig) -> list[tuple[str, str, str]]:
     """Return the (namespace, tool_call_id, tool) of each subgraph call so far in the root graph's current step."""
     step = config.get("configurable", {}).get("checkpoint_map", {}).get("")
-    if _namespace_of(config) and step and current_model_call() is None:
-        return _calls_of_step(thread_of(config), step)
+    if _get_namespace(config) and step and current_model_call() is None:
+        return _get_shared_call_list(get_thread_id(config), step)
     return []
 
 
 @lru_cache(maxsize=4096)
-def _calls_of_step(thread: str | None, checkpoint_id: str) -> list[tuple[str, str, str]]:
+def _get_shared_call_list(thread: str | None, checkpoint_id: str) -> list[tuple[str, str, str]]:
     """Return one mutable list per step. The cache serves as a bounded defaultdict."""
     return []

@@ -19,11 +19,11 @@ _RUNS: WeakValueDictionary[object, ExclusiveRun] = WeakValueDictionary()
 
 # RunControl cannot be weakly referenced, so these two keep the values of _RUNS alive. A run lives as long as the stream
 # writer of any graph that used it. The deque covers the gap between subgraphs with separate writers.
-_BY_WRITER: WeakKeyDictionary[object, set[ExclusiveRun]] = WeakKeyDictionary()
-_RECENT: deque[ExclusiveRun] = deque(maxlen=4096)
+_RUNS_BY_WRITER: WeakKeyDictionary[object, set[ExclusiveRun]] = WeakKeyDictionary()
+_RECENT_RUNS: deque[ExclusiveRun] = deque(maxlen=4096)
 
 
-def find_run(thread: str | None, turn: str) -> ExclusiveRun | None:
+def get_or_create_run(thread: str | None, turn: str) -> ExclusiveRun | None:
     """Return the running graph's ExclusiveRun, or None outside a graph."""
     try:
         runtime = get_runtime()
@@ -37,6 +37,6 @@ def find_run(thread: str | None, turn: str) -> ExclusiveRun | None:
         run = _RUNS.get(key)
         if run is None:
             run = _RUNS[key] = ExclusiveRun()
-            _RECENT.append(run)
-        _BY_WRITER.setdefault(runtime.stream_writer, set()).add(run)
+            _RECENT_RUNS.append(run)
+        _RUNS_BY_WRITER.setdefault(runtime.stream_writer, set()).add(run)
     return run

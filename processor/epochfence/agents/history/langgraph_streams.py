@@ -18,10 +18,10 @@ _SEND = "__pregel_send"
 """Config key of the function that a node uses to write to the graph's channels."""
 _RETURN = "__return__"
 """If a task writes to this channel, the stream shows that value in place of its other writes."""
-_NOT_STATE = ("__", "branch:", "join:")
+_INTERNAL_CHANNEL_PREFIXES = ("__", "branch:", "join:")
 
 
-def unstreamed(message: Any, config: RunnableConfig) -> Any:
+def hide_from_message_stream(message: Any, config: RunnableConfig) -> Any:
     """Keep a message out of `stream_mode="messages"`. Its handler skips each message whose id it has seen."""
     message.id = message.id or str(uuid4())
     for handler in getattr(config.get("callbacks"), "handlers", ()):
@@ -40,22 +40,24 @@ def hide_from_updates(changes: Sequence[Any], stored: Sequence[Any], task_config
     if send is None or not changes:
         return
     old_ids = {getattr(message, "id", None) for message in stored}
-    hidden = {message.id for message in changes if message.id in old_ids or _is_of_the_fence(message)}
-    shown: dict[str, Any] = {}
+    hidden_ids = {message.id for message in changes if message.id in old_ids or _is_synthetic(message)}
+    visible: dict[str, Any] = {}
 
-    def send_and_show(writes: Sequence[tuple[str, Any]]) -> None:
-        is_first = not shown
+    def send_filtered(writes: Sequence[tuple[str, Any]]) -> None:
+        is_first = not visible
         for channel, value in writes:
             if channel == "messages":
                 messages = value if isinstance(value, list) else [value]
-                shown.setdefault(channel, []).extend(one for one in messages if getattr(one, "id", None) not in hidden)
-            elif not channel.startswith(_NOT_STATE):
-                shown[channel] = value
+                visible.setdefault(channel, []).extend(
+                    item for item in messages if getattr(item, "id", None) not in hidden_ids
+                )
+            elif not channel.startswith(_INTERNAL_CHANNEL_PREFIXES):
+                visible[channel] = value
         # Write `visible` only once. Later calls update the same dict in place.
-        send([*writes, (_RETURN, shown)] if is_first and shown else writes)
+        send([*writes, (_RETURN, visible)] if is_first and visible else writes)
 
-    configurable[_SEND] = send_and_show
+    configurable[_SEND] = send_filtered
 
 
-def _is_of_the_fence(message: Any) -> bool:
+def _is_synthetic(message: Any) -> bool:
     return isinstance(message, RemoveMessage) or bool(message.text and not without_notes(message.text))

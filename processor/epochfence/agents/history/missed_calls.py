@@ -24,19 +24,24 @@ from functools import cache
 from itertools import filterfalse
 from typing import Any, NamedTuple
 
-from epochfence.agents.fenced_call import value_of
-from epochfence.agents.history.model_messages import NotDone, end_of_call, given_up, made_again
-from epochfence.agents.history.own_answers import (
-    AnswersTo,
-    closed_by_application,
-    find_bypassed_requests,
-    requests_to_check,
+from epochfence.agents.fenced_call import deserialize_result_for_model
+from epochfence.agents.history.model_messages import (
+    NotDone,
+    build_aborted_error,
+    describe_completion,
+    describe_retried_call,
 )
-from epochfence.agents.history.rules import DO_NOT_REPEAT, new_ids, without_texts
+from epochfence.agents.history.own_answers import (
+    ResultGetter,
+    fetch_overridden_ids,
+    find_bypassed_requests,
+    select_requests_to_check,
+)
+from epochfence.agents.history.rules import DO_NOT_REPEAT, format_redacted_call, list_restored_ids
 from epochfence.agents.history.step_outcomes import TOOL_CALL, StepOutcomes
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
-from epochfence.agents.scope.call_sites import CallSite, short
+from epochfence.agents.scope.call_sites import CallSite, short_hash
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK, Calls
 from epochfence.calls.advice.texts import describe_rollback
@@ -59,15 +64,15 @@ from epochfence.protocol.conventions.finishing import is_finishing
 
 IsKnown = Callable[[str, str], bool]
 """Takes a tool_call_id and a tool name, and returns whether the history has a result for that call."""
-Path = Sequence[Sequence[str]]
+CallPath = Sequence[Sequence[str]]
 """One (site id, tool_call_id, tool name) per enclosing model call, outermost first. A site id is a short hash."""
 
-_EXCERPT = 2_000
-_OF_A_STEP = " That was earlier in this conversation. Do not repeat it for the same request."
+_MAX_ARGUMENT_CHARS = 2_000
+_STEP_ADVICE = " That was earlier in this conversation. Do not repeat it for the same request."
 """Calls made in `fence.step` have no turn, so the advice must suit both a retry and a new request."""
 
 
-def knows_all(_tool_call_id: str, _name: str) -> bool:
+def assume_known(_tool_call_id: str, _name: str) -> bool:
     """The default `IsKnown`. With it, the fence's own tracking decides which `fence.step` calls are lost."""
     return True
 
@@ -107,7 +112,7 @@ class Audience(Enum):
 
 
 @dataclass(frozen=True)
-class News:
+class PendingUpdate:
     """A one-line update on a call's state.
 
     - `tool_call_id`: the model call that led to it, if any.
@@ -136,7 +141,7 @@ class Missed:
     """The updates in `news` that apply to every history."""
     corrections: dict[str, str] = field(default_factory=dict)
     """The other updates, by call tag. Each applies only to a history that contains its tag."""
-    news: list[News] = field(default_factory=list)
+    news: list[PendingUpdate] = field(default_factory=list)
     of_earlier_tries: list[MissedCall] = field(default_factory=list)
     """For adapters, when a turn is retried: the successful calls of its earlier attempts that are still in effect."""
 
@@ -167,36 +172,36 @@ class MissedCallsReader:
     `tools` is keyed by each tool's name in the log.
     """
 
-    calls: Calls
+    runtime: Calls
     tools: Mapping[str, FencedTool]
     site: CallSite | None
     agent: str
 
-    async def for_program(
+    async def read_for_application(
         self, conversation: str, bookmark: str | None, is_known: IsKnown, steps: StepOutcomes
     ) -> Missed:
         """Implement `Fence.missed`, which also covers calls made in `fence.step`."""
-        if self.site is not None and self.site.asked:
-            return await self._for_sub_agent(self.site, bookmark, is_known)
-        is_lost_by_model = _test_for_lost([], is_known, ())
-        has_answer = None if is_known is knows_all else cache(is_known)
-        covered = []
+        if self.site is not None and self.site.model_calls:
+            return await self._read_for_sub_agent(self.site, bookmark, is_known)
+        is_model_call_missing = _make_is_missing([], is_known, ())
+        has_result = None if is_known is assume_known else cache(is_known)
+        bookmarked_ids = []
 
-        def is_lost(entry: dict[str, Any]) -> bool | None:
+        def is_missing(entry: dict[str, Any]) -> bool | None:
             if TOOL_CALL not in entry:
-                return is_lost_by_model(entry)
-            verdict = steps.is_lost(conversation, entry, has_answer)
-            if verdict is not None:
-                covered.append(entry["call"])
-            return verdict
+                return is_model_call_missing(entry)
+            lost = steps.is_lost(conversation, entry, has_result)
+            if lost is not None:
+                bookmarked_ids.append(entry["call"])
+            return lost
 
-        unseen = await self._unseen(conversation, bookmark, is_lost)
-        _tell_undos(unseen, lambda seen: TOOL_CALL in seen.entry)
-        missed = await self._in_words(conversation, unseen)
-        steps.note_bookmarked(conversation, covered)
+        unseen = await self._fetch_unseen(conversation, bookmark, is_missing)
+        _report_undos(unseen, lambda logged: TOOL_CALL in logged.entry)
+        missed = await self._report(conversation, unseen)
+        steps.mark_bookmarked(conversation, bookmarked_ids)
         return missed
 
-    async def for_history(
+    async def read_for_history(
         self,
         conversation: str,
         bookmark: str | None,
@@ -205,9 +210,9 @@ class MissedCallsReader:
         *,
         has_open_calls: bool = False,
         answered_ids: Container[str | None] = (),
-        answers_to: AnswersTo | None = None,
+        get_results: ResultGetter | None = None,
         stopped: Container[str] = (),
-        begins_run: bool = False,
+        is_first_request: bool = False,
         bypassed: Container[str] = (),
     ) -> Missed:
         """Return what an adapter's history is missing.
@@ -218,172 +223,192 @@ class MissedCallsReader:
         - `is_first_request`: this run has not called the model yet.
         - `bypassed`: tool_call_ids whose new result may not come from the tool, such as a user's denial.
         """
-        if self.site is not None and self.site.asked:
-            return await self._for_sub_agent(self.site, bookmark, is_known)
+        if self.site is not None and self.site.model_calls:
+            return await self._read_for_sub_agent(self.site, bookmark, is_known)
         if turn is None:
-            unseen = await self._unseen(conversation, bookmark, _test_for_lost([], is_known, ()))
-            return await self._in_words(conversation, unseen)
+            unseen = await self._fetch_unseen(conversation, bookmark, _make_is_missing([], is_known, ()))
+            return await self._report(conversation, unseen)
 
         # 1. Read the ledger entries that the history has not seen.
-        turns = TurnLog(self.calls.log, self.agent, conversation, turn, bookmark)
-        head, start = await turns.begin_reading(has_open_calls=has_open_calls)
+        turn_log = TurnLog(self.runtime.log, self.agent, conversation, turn, bookmark)
+        head, start = await turn_log.begin_reading(has_open_calls=has_open_calls)
         if head is None:
             return Missed(start)
-        entries = await read_pending_records(self.calls.log, self.agent, conversation, head, start, turn.run)
+        entries = await read_pending_records(self.runtime.log, self.agent, conversation, head, start, turn.run)
 
         # 2. Match them to the history's results, ignoring results that the application overrode ("Stopped").
-        closed: set[str] = set()
+        overridden: set[str] = set()
         # Mid-turn, only cancelled calls can be overridden: all other results just came from the fence.
-        only = None if turn.is_unanswered else stopped
-        if answers_to and (requests := requests_to_check(entries, self.agent, answers_to, only)):
-            requests = await turns.texts.of_unended_turns(requests, head)
-            closed = await closed_by_application(self.calls.log, requests, answers_to)
+        site_ids = None if turn.is_unanswered else stopped
+        if get_results and (requests := select_requests_to_check(entries, self.agent, get_results, site_ids)):
+            requests = await turn_log.receipts.of_unended_turns(requests, head)
+            overridden = await fetch_overridden_ids(self.runtime.log, requests, get_results)
         denied: set[str] = set()
-        if answers_to and (requests := find_bypassed_requests(entries, self.agent, bypassed)):
-            denied = await closed_by_application(self.calls.log, requests, answers_to)
-        closed |= denied
-        is_lost = _test_for_lost([], is_known, (), closed)
-        if start != bookmark and any(_tool_call_id_of(numbered.entry) in answered_ids for numbered in entries):
-            await self._match_answers_before(start, conversation, head, is_lost)
-        unseen = await self._unseen(conversation, start, is_lost, head, turn.run)
-        _tell_undos(unseen, lambda seen: seen.call.call_id in closed or turns.is_undone_since_stored(seen))
+        if get_results and (requests := find_bypassed_requests(entries, self.agent, bypassed)):
+            denied = await fetch_overridden_ids(self.runtime.log, requests, get_results)
+        overridden |= denied
+        is_missing = _make_is_missing([], is_known, (), overridden)
+        if start != bookmark and any(_get_root_tool_call_id(record.entry) in answered_ids for record in entries):
+            await self._consume_older_results(start, conversation, head, is_missing)
+        unseen = await self._fetch_unseen(conversation, start, is_missing, head, turn.run)
+        _report_undos(
+            unseen, lambda logged: logged.call.call_id in overridden or turn_log.is_undone_since_stored(logged)
+        )
 
         # 3. Work out which calls belong to earlier turns: by turn id if possible, otherwise by text digests.
-        told = [*unseen.lost, *unseen.ends]
-        earlier = [seen for seen in told if turns.has_ids_for(seen) and not turns.is_present(seen)]
-        if not all(map(turns.has_ids_for, [*told, *unseen.lost_and_undone])):
-            await turns.texts.revoke_lost_turn(start)
-            ended = await turns.texts.entries_of_ended_turns(head)
+        to_report = [*unseen.lost, *unseen.ends]
+        earlier = [
+            logged
+            for logged in to_report
+            if turn_log.can_compare_ids(logged) and not turn_log.is_in_current_turn(logged)
+        ]
+        if not all(map(turn_log.can_compare_ids, [*to_report, *unseen.lost_and_undone])):
+            await turn_log.receipts.revoke_lost_turn(start)
+            finished_count = await turn_log.receipts.entries_of_ended_turns(head)
             # A summary or an edited reply may still mention calls from finished turns.
             if bookmark is None:
-                _tell_undos(unseen, lambda seen: seen.number <= ended)
-            for seen in filterfalse(turns.has_ids_for, told):
-                is_shown_in_turn = seen.call.call_id in denied and not turn.is_unanswered
-                has_older_bookmark = bookmark is not None and seen in unseen.lost
-                if not is_shown_in_turn and turns.texts.is_earlier(seen, ended, has_older_bookmark=has_older_bookmark):
-                    earlier.append(seen)
-            await turns.adopt([seen.call.call_id for seen in unseen.lost if seen not in earlier])
-        missed = _marked(await self._in_words(conversation, unseen), {seen.call.call_id for seen in earlier}, closed)
+                _report_undos(unseen, lambda logged: logged.number <= finished_count)
+            for logged in filterfalse(turn_log.can_compare_ids, to_report):
+                is_shown_in_turn = logged.call.call_id in denied and not turn.is_unanswered
+                has_older_bookmark = bookmark is not None and logged in unseen.lost
+                if not is_shown_in_turn and turn_log.receipts.is_earlier(
+                    logged, finished_count, has_older_bookmark=has_older_bookmark
+                ):
+                    earlier.append(logged)
+            await turn_log.adopt([logged.call.call_id for logged in unseen.lost if logged not in earlier])
+        missed = _set_flags(
+            await self._report(conversation, unseen), {logged.call.call_id for logged in earlier}, overridden
+        )
 
         # 4. If this turn is a retry, include the calls of its earlier attempts.
-        if begins_run and turn.is_declared and turn.is_unanswered and not turn.has_restored_calls:
-            tried = await turns.calls_of_earlier_tries(head)
-            return replace(missed, of_earlier_tries=await self._successes_among(conversation, tried))
+        if is_first_request and turn.is_declared and turn.is_unanswered and not turn.has_restored_calls:
+            attempted_ids = await turn_log.fetch_earlier_attempt_ids(head)
+            return replace(missed, of_earlier_tries=await self._fetch_successes(conversation, attempted_ids))
         return missed
 
-    async def _successes_among(self, conversation: str, call_ids: set[str]) -> list[MissedCall]:
+    async def _fetch_successes(self, conversation: str, call_ids: set[str]) -> list[MissedCall]:
         if not call_ids:
             return []
-        found = await fetch_calls(self.calls.log, self.agent, conversation, lambda request: request.call_id in call_ids)
-        found = [await attach_parent_undo(self.calls.log, seen) for seen in found]
-        standing = [seen for seen in found if isinstance(seen.state, Committed) and seen.undo is None]
-        return [_missed_call(seen, 0, self.tools.get(seen.call.tool)) for seen in standing]
+        calls = await fetch_calls(
+            self.runtime.log, self.agent, conversation, lambda request: request.call_id in call_ids
+        )
+        calls = [await attach_parent_undo(self.runtime.log, logged) for logged in calls]
+        in_effect = [logged for logged in calls if isinstance(logged.state, Committed) and logged.undo is None]
+        return [_to_missed_call(logged, 0, self.tools.get(logged.call.tool)) for logged in in_effect]
 
-    async def standing_within(
-        self, conversation: str, path: Path, failed_id: str | None
+    async def fetch_nested_effects(
+        self, conversation: str, path: CallPath, failed_id: str | None
     ) -> tuple[list[str], list[str]]:
         """Describe the calls nested under `path` that will not be undone. Return (succeeded, in doubt)."""
 
-        def is_within(request: ledgers.CallRequested) -> bool:
+        def is_nested(request: ledgers.CallRequested) -> bool:
             return bool(request.note.get("path", [])[: len(path)] == path)
 
         done = []
         in_doubt = []
-        for seen in await fetch_calls(self.calls.log, self.agent, conversation, is_within):
-            tool = self.tools.get(seen.call.tool)
-            is_itself = seen.entry["direct"] and seen.entry["path"] == path
-            if is_itself or tool is None or not seen.may_stand:
+        for logged in await fetch_calls(self.runtime.log, self.agent, conversation, is_nested):
+            tool = self.tools.get(logged.call.tool)
+            is_itself = logged.entry["direct"] and logged.entry["path"] == path
+            if is_itself or tool is None or not logged.may_stand:
                 continue
-            call = f"{_without_texts(seen, tool)} {_mark(seen)}"
-            if isinstance(seen.state, Committed):
-                if tool.undo is None or (await attach_parent_undo(self.calls.log, seen)).undo is None:
+            call = f"{_format_redacted(logged, tool)} {_format_tag(logged)}"
+            if isinstance(logged.state, Committed):
+                if tool.undo is None or (await attach_parent_undo(self.runtime.log, logged)).undo is None:
                     done.append(call)
-            elif seen.call.call_id != failed_id and _may_stay(seen, tool):
+            elif logged.call.call_id != failed_id and _may_keep_effect(logged, tool):
                 in_doubt.append(call)
         return done, in_doubt
 
-    async def _for_sub_agent(self, site: CallSite, bookmark: str | None, is_known: IsKnown) -> Missed:
+    async def _read_for_sub_agent(self, site: CallSite, bookmark: str | None, is_known: IsKnown) -> Missed:
         """Read the parent's conversation. A sub-agent runs within a single turn, so turns are not tracked."""
         conversation = site.conversation()
         if conversation is None:
             return Missed(bookmark)
-        is_lost = _test_for_lost(site.path, is_known, site.asked[-1].nested)
+        is_missing = _make_is_missing(site.path, is_known, site.model_calls[-1].sub_agent_sites)
         run = site.exclusive_run
         head = None
-        if run is not None and run.has_begun_in(self.calls.log) and run.conversation == conversation:
+        if run is not None and run.has_begun_in(self.runtime.log) and run.conversation == conversation:
             head = await run.check()
-        unseen = await self._unseen(conversation, bookmark, is_lost, head)
-        return await self._in_words(conversation, unseen, site.path)
+        unseen = await self._fetch_unseen(conversation, bookmark, is_missing, head)
+        return await self._report(conversation, unseen, site.path)
 
-    async def _unseen(
+    async def _fetch_unseen(
         self,
         conversation: str,
         bookmark: str | None,
-        is_lost: IsMissing,
+        is_missing: IsMissing,
         head: LedgerHead | None = None,
-        reader: ExclusiveRun | None = None,
+        run: ExclusiveRun | None = None,
     ) -> Unseen:
-        return await self.calls.unseen(conversation, bookmark, is_lost, self.site and self.site.outer, head, reader)
+        return await self.runtime.unseen(
+            conversation, bookmark, is_missing, self.site and self.site.parent_run, head, run
+        )
 
-    async def _match_answers_before(
-        self, bookmark: str | None, conversation: str, head: LedgerHead, is_lost: IsMissing
+    async def _consume_older_results(
+        self, bookmark: str | None, conversation: str, head: LedgerHead, is_missing: IsMissing
     ) -> None:
         """Match calls before the bookmark first, so that a lost call with a reused id cannot claim their results.
 
         `is_missing` is called for its side effect: each match consumes one result.
         """
-        ledger = self.calls.log.ledger(ledgers.conversation(conversation))
-        received = count_seen_entries(bookmark, head)
+        ledger = self.runtime.log.ledger(ledgers.conversation(conversation))
+        seen_count = count_seen_entries(bookmark, head)
         for request in find_first_requests(
             drop_superseded_requests(await ledger.read_records(head), self.agent), self.agent
         ):
-            if request.number <= received:
-                is_lost(request.entry.to_fields())
+            if request.number <= seen_count:
+                is_missing(request.entry.to_fields())
 
-    async def _in_words(self, conversation: str, unseen: Unseen, around: Path = ()) -> Missed:
+    async def _report(self, conversation: str, unseen: Unseen, parent_path: CallPath = ()) -> Missed:
         """Format the unseen calls, and record in the ledger that they were reported."""
-        unseen.lost = [await self.calls.add_facts(seen) for seen in unseen.lost]
-        unseen.ends = [await self.calls.add_facts(seen) for seen in unseen.ends]
-        calls = [_missed_call(seen, len(around), self.tools.get(seen.call.tool)) for seen in unseen.lost]
-        news = await self._news_of(conversation, _sentences_of(unseen, len(around)), around)
-        told = {one.call_id for one in news}
-        standing = [end for end in unseen.ends if end.call.call_id in told and isinstance(end.state, Committed | Kept)]
-        await self.calls.record_told(conversation, [*unseen.lost, *standing])
-        notes = [one.note for one in news if one.audience is Audience.EVERY]
-        corrections = {one.mark: one.note for one in news if one.audience is not Audience.EVERY}
-        return Missed(unseen.bookmark, calls, notes, corrections, news)
+        unseen.lost = [await self.runtime.add_facts(logged) for logged in unseen.lost]
+        unseen.ends = [await self.runtime.add_facts(logged) for logged in unseen.ends]
+        calls = [_to_missed_call(logged, len(parent_path), self.tools.get(logged.call.tool)) for logged in unseen.lost]
+        updates = await self._build_updates(conversation, _draft_updates(unseen, len(parent_path)), parent_path)
+        updated_ids = {update.call_id for update in updates}
+        in_effect = [
+            completed
+            for completed in unseen.ends
+            if completed.call.call_id in updated_ids and isinstance(completed.state, Committed | Kept)
+        ]
+        await self.runtime.record_told(conversation, [*unseen.lost, *in_effect])
+        notices = [update.note for update in updates if update.audience is Audience.EVERY]
+        corrections = {update.mark: update.note for update in updates if update.audience is not Audience.EVERY}
+        return Missed(unseen.bookmark, calls, notices, corrections, updates)
 
-    async def _news_of(self, conversation: str, sentences: list["_Sentence"], around: Path) -> list[News]:
-        paths = await self._paths_of(conversation, {sentence.seen.call.call_id for sentence in sentences})
-        news = []
-        for seen, words, audience in sentences:
-            path = paths.get(seen.call.call_id, ())
-            if around and not _is_of_sub_agent(path, around):
+    async def _build_updates(
+        self, conversation: str, drafts: list["_UpdateDraft"], parent_path: CallPath
+    ) -> list[PendingUpdate]:
+        paths = await self._fetch_paths(conversation, {draft.logged.call.call_id for draft in drafts})
+        updates = []
+        for logged, render, audience in drafts:
+            path = paths.get(logged.call.call_id, ())
+            if parent_path and not _belongs_to_sub_agent(path, parent_path):
                 continue
-            if around and audience is Audience.EVERY:
+            if parent_path and audience is Audience.EVERY:
                 audience = Audience.HAS_CALL  # one tool may run several sub-agents
-            tool = self.tools.get(seen.call.tool)
-            tool_call_id = path[len(around)][1] if path else None
-            mark = _mark(seen)
-            note = f"{words(_without_texts(seen, tool))} {mark}"
-            for_a_tool = f"{words(_with_texts(seen, tool))} {mark}"
-            answered = None
-            if isinstance(seen.state, Committed) and seen.undo is None:
-                answered = replace(_missed_call(seen, len(around), tool), note=note)
-                for_a_tool = f"{words(_with_texts(seen, tool))} {_its_answer(seen.state)} {mark}"
-            news.append(News(seen.call.call_id, tool_call_id, mark, note, for_a_tool, audience, answered))
-        return news
+            tool = self.tools.get(logged.call.tool)
+            tool_call_id = path[len(parent_path)][1] if path else None
+            tag = _format_tag(logged)
+            notice = f"{render(_format_redacted(logged, tool))} {tag}"
+            tool_text = f"{render(_format_unredacted(logged, tool))} {tag}"
+            success = None
+            if isinstance(logged.state, Committed) and logged.undo is None:
+                success = replace(_to_missed_call(logged, len(parent_path), tool), note=notice)
+                tool_text = f"{render(_format_unredacted(logged, tool))} {_format_result(logged.state)} {tag}"
+            updates.append(PendingUpdate(logged.call.call_id, tool_call_id, tag, notice, tool_text, audience, success))
+        return updates
 
-    async def _paths_of(self, conversation: str, call_ids: set[str]) -> dict[str, Path]:
+    async def _fetch_paths(self, conversation: str, call_ids: set[str]) -> dict[str, CallPath]:
         """Return the path of each call's latest request, which may predate the bookmark."""
-        paths: dict[str, Path] = {}
+        paths: dict[str, CallPath] = {}
         if not call_ids:
             return paths
-        ledger = self.calls.log.ledger(ledgers.conversation(conversation))
+        ledger = self.runtime.log.ledger(ledgers.conversation(conversation))
         entries: Any = ledger.iter_newest_first(await ledger.fetch_head())
         async with aclosing(entries):
-            async for numbered in entries:
-                entry = numbered.entry
+            async for record in entries:
+                entry = record.entry
                 if isinstance(entry, ledgers.CallRequested) and entry.call_id in call_ids:
                     paths.setdefault(entry.call_id, entry.note.get("path", ()))
                 if len(paths) == len(call_ids):
@@ -394,74 +419,74 @@ class MissedCallsReader:
 # ---- selecting what to report ----------------------------------------------------------------------------------------
 
 
-def _tool_call_id_of(entry: ledgers.ConversationEntry) -> str | None:
+def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
     if isinstance(entry, ledgers.CallRequested | ledgers.CallTold) and entry.note and entry.note.get("path"):
         return str(entry.note["path"][0][1])
     return None
 
 
-def _may_stay(unanswered: Seen, tool: FencedTool) -> bool:
+def _may_keep_effect(logged: Seen, tool: FencedTool) -> bool:
     """Return whether the effect of a call without a result may never be undone.
 
     A *finishing* call is retried to completion instead of undone, unless its parent call is undone.
     """
-    may_be_kept = is_finishing(unanswered.call.labels) and "outer" not in unanswered.entry
-    return tool.undo is None or may_be_kept or isinstance(unanswered.state, Escalated)
+    may_be_kept = is_finishing(logged.call.labels) and "outer" not in logged.entry
+    return tool.undo is None or may_be_kept or isinstance(logged.state, Escalated)
 
 
-def _tell_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
+def _report_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
     """Report the undo of lost calls if the model may have learned of their success some other way."""
     unseen.taken_back += filter(may_know, unseen.lost_and_undone)
-    unseen.lost_and_undone = [seen for seen in unseen.lost_and_undone if not may_know(seen)]
+    unseen.lost_and_undone = [logged for logged in unseen.lost_and_undone if not may_know(logged)]
 
 
-def _marked(missed: Missed, earlier: Container[str], closed: Container[str]) -> Missed:
-    def marked(call: MissedCall) -> MissedCall:
-        return replace(call, is_earlier=call.call_id in earlier, is_closed=call.call_id in closed)
+def _set_flags(missed: Missed, earlier: Container[str], overridden: Container[str]) -> Missed:
+    def flag(call: MissedCall) -> MissedCall:
+        return replace(call, is_earlier=call.call_id in earlier, is_closed=call.call_id in overridden)
 
-    news = [replace(one, answered=one.answered and marked(one.answered)) for one in missed.news]
-    return replace(missed, calls=list(map(marked, missed.calls)), news=news)
+    updates = [replace(update, answered=update.answered and flag(update.answered)) for update in missed.news]
+    return replace(missed, calls=list(map(flag, missed.calls)), news=updates)
 
 
-class _Sentence(NamedTuple):
+class _UpdateDraft(NamedTuple):
     """`render` turns a formatted call, such as `book(seat=12)`, into the update's text."""
 
-    seen: Seen
-    words: Callable[[str], str]
+    logged: Seen
+    render: Callable[[str], str]
     audience: Audience
 
 
-def _sentences_of(unseen: Unseen, depth: int) -> list[_Sentence]:
+def _draft_updates(unseen: Unseen, depth: int) -> list[_UpdateDraft]:
     """Draft an update for each completion and undo. `depth` is the reader's sub-agent nesting level."""
-    ends = [seen for seen in unseen.ends if _concerns_model(seen, depth)]
+    completions = [logged for logged in unseen.ends if _should_report_completion(logged, depth)]
     return [
-        *(_Sentence(seen, _of_end(seen, unseen), Audience.EVERY) for seen in ends),
-        *(_Sentence(seen, _of_undo(seen), Audience.EVERY) for seen in unseen.taken_back),
-        *(_Sentence(seen, _of_undo(seen), Audience.HAS_NOTE) for seen in unseen.lost_and_undone),
+        *(_UpdateDraft(logged, _make_completion_formatter(logged, unseen), Audience.EVERY) for logged in completions),
+        *(_UpdateDraft(logged, _make_undo_formatter(logged), Audience.EVERY) for logged in unseen.taken_back),
+        *(_UpdateDraft(logged, _make_undo_formatter(logged), Audience.HAS_NOTE) for logged in unseen.lost_and_undone),
     ]
 
 
-def _concerns_model(end: Seen, depth: int) -> bool:
+def _should_report_completion(completed: Seen, depth: int) -> bool:
     """Always report successes. Skip failures nested in a fenced tool, since only that tool's code saw the call."""
-    if isinstance(end.state, Committed):
+    if isinstance(completed.state, Committed):
         return True
-    if "inside" in end.entry:
-        return bool(end.entry["inside"] <= depth)
-    return "outer" not in end.entry or parse_call_kind(end.entry["outer"]) == TRANSACTION
+    if "inside" in completed.entry:
+        return bool(completed.entry["inside"] <= depth)
+    return "outer" not in completed.entry or parse_call_kind(completed.entry["outer"]) == TRANSACTION
 
 
-def _of_end(seen: Seen, unseen: Unseen) -> Callable[[str], str]:
-    if seen.call.call_id in unseen.made_again:
-        return made_again
-    return lambda call: end_of_call(call, seen.state, seen.facts)
+def _make_completion_formatter(logged: Seen, unseen: Unseen) -> Callable[[str], str]:
+    if logged.call.call_id in unseen.made_again:
+        return describe_retried_call
+    return lambda call: describe_completion(call, logged.state, logged.facts)
 
 
-def _of_undo(seen: Seen) -> Callable[[str], str]:
-    return lambda call: describe_rollback(call, seen.undo)
+def _make_undo_formatter(logged: Seen) -> Callable[[str], str]:
+    return lambda call: describe_rollback(call, logged.undo)
 
 
-def _test_for_lost(
-    around: Path, is_known: IsKnown, of_this_try: Container[str], closed: Container[str] = ()
+def _make_is_missing(
+    parent_path: CallPath, is_known: IsKnown, current_attempt_sites: Container[str], overridden: Container[str] = ()
 ) -> Callable[[dict[str, Any]], bool]:
     """Build a predicate: is this ledger entry missing from the history of the agent at `parent_path`?
 
@@ -470,139 +495,155 @@ def _test_for_lost(
     - Nor are those in `current_attempt_sites`: this sub-agent or a sibling run by the same tool has them.
     - An `overridden` call is lost despite having a result, unless it has been restored since.
     """
-    depth = len(around)
-    known: dict[str, bool] = {}
+    depth = len(parent_path)
+    is_known_by_call: dict[str, bool] = {}
     restored: set[str] = set()
 
-    def is_lost(entry: dict[str, Any]) -> bool:
+    def is_missing(entry: dict[str, Any]) -> bool:
         path = entry.get("path", [])
-        if len(path) <= depth or path[:depth] != around or entry["inside"] > depth:
+        if len(path) <= depth or path[:depth] != parent_path or entry["inside"] > depth:
             return False
-        site, tool_call_id, name = path[depth]
-        model_call = site or entry["call"]
-        if model_call not in known:
-            is_restored = any(is_known(new_id, name) for new_id in new_ids(entry["call"]))
-            known[model_call] = is_restored or is_known(tool_call_id, name) or site in of_this_try
+        site_id, tool_call_id, name = path[depth]
+        model_call = site_id or entry["call"]
+        if model_call not in is_known_by_call:
+            is_restored = any(is_known(new_id, name) for new_id in list_restored_ids(entry["call"]))
+            is_known_by_call[model_call] = (
+                is_restored or is_known(tool_call_id, name) or site_id in current_attempt_sites
+            )
             if is_restored:
                 restored.add(model_call)
-        return not known[model_call] or (entry["call"] in closed and model_call not in restored)
+        return not is_known_by_call[model_call] or (entry["call"] in overridden and model_call not in restored)
 
-    return is_lost
+    return is_missing
 
 
-def _is_of_sub_agent(path: Path, around: Path) -> bool:
+def _belongs_to_sub_agent(path: CallPath, parent_path: CallPath) -> bool:
     """Compare paths by tool name rather than id, because a sub-agent may keep its history across runs."""
-    if len(path) <= len(around):
+    if len(path) <= len(parent_path):
         return False
-    return all(theirs[2] == ours[2] for theirs, ours in zip(path, around, strict=False))
+    return all(actual[2] == expected[2] for actual, expected in zip(path, parent_path, strict=False))
 
 
 # ---- formatting one call ---------------------------------------------------------------------------------------------
 
 
-def listed(seen: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
-    _, tool_call_id, name = (seen.entry.get("path") or [("", "", "")])[0]
-    tool = tools.get(seen.call.tool)
-    outer = seen.entry.get("outer")
+def to_listed_call(logged: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
+    _, tool_call_id, name = (logged.entry.get("path") or [("", "", "")])[0]
+    tool = tools.get(logged.call.tool)
+    outer = logged.entry.get("outer")
     return ListedCall(
-        seen.call.call_id, _name_of(seen, tool), name, tool_call_id, _arguments(seen, tool), stands, outer
+        logged.call.call_id,
+        _get_tool_name(logged, tool),
+        name,
+        tool_call_id,
+        _decode_arguments(logged, tool),
+        stands,
+        outer,
     )
 
 
-def with_mark(calls: Sequence[Seen], mark: str) -> Seen | None:
-    return next((seen for seen in calls if _short_id(seen) in mark), None)
+def find_by_tag(calls: Sequence[Seen], tag: str) -> Seen | None:
+    return next((logged for logged in calls if _short_id(logged) in tag), None)
 
 
-def recalled(seen: Seen, tools: Mapping[str, FencedTool]) -> str:
+def format_recalled_call(logged: Seen, tools: Mapping[str, FencedTool]) -> str:
     """Describe a call's arguments and outcome, unredacted, for the recall tool."""
-    tool = tools.get(seen.call.tool)
-    call = _with_texts(seen, tool)
-    if has_no_effect(seen.state):
+    tool = tools.get(logged.call.tool)
+    call = _format_unredacted(logged, tool)
+    if has_no_effect(logged.state):
         return f"{call} was called, and has no answer. No effect of it stands."
-    if not isinstance(seen.state, Committed):
+    if not isinstance(logged.state, Committed):
         return f"{call} was called, and has no answer."
-    if seen.undo is not None:
-        return describe_rollback(call, seen.undo)
-    return f"{call} was done. {_its_answer(seen.state)}"
+    if logged.undo is not None:
+        return describe_rollback(call, logged.undo)
+    return f"{call} was done. {_format_result(logged.state)}"
 
 
-def _its_answer(success: Committed) -> str:
+def _format_result(success: Committed) -> str:
     return f"Its answer was: {json.dumps(parse_json_object(success.payload).get('returned'), ensure_ascii=False)}"
 
 
-def _missed_call(seen: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
-    answer = None
+def _to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
+    result = None
     error = None
-    if isinstance(seen.state, Committed) and seen.undo is None:
-        answer = _answer_of(seen.state, tool)
-        advice = _OF_A_STEP if TOOL_CALL in seen.entry else DO_NOT_REPEAT
-        note = f"{_without_texts(seen, tool)} was done.{advice} {_mark(seen)}"
+    if isinstance(logged.state, Committed) and logged.undo is None:
+        result = _decode_result(logged.state, tool)
+        advice = _STEP_ADVICE if TOOL_CALL in logged.entry else DO_NOT_REPEAT
+        notice = f"{_format_redacted(logged, tool)} was done.{advice} {_format_tag(logged)}"
     else:
-        error = _error_of(seen, tool)
-        note = f"{_without_texts(seen, tool)} was called. {error} {_mark(seen)}"
+        error = _build_error(logged, tool)
+        notice = f"{_format_redacted(logged, tool)} was called. {error} {_format_tag(logged)}"
     # Calls made by application code have no path.
-    path = seen.entry.get("path", ())
-    _, tool_call_id, name = path[depth] if len(path) > depth else ("", *seen.entry.get(TOOL_CALL, ("", "")))
-    is_direct = len(path) == depth + 1 and seen.entry["direct"]
-    arguments = _arguments(seen, tool)
+    path = logged.entry.get("path", ())
+    _, tool_call_id, name = path[depth] if len(path) > depth else ("", *logged.entry.get(TOOL_CALL, ("", "")))
+    is_direct = len(path) == depth + 1 and logged.entry["direct"]
+    arguments = _decode_arguments(logged, tool)
     return MissedCall(
-        seen.state.call_id, _name_of(seen, tool), name, tool_call_id, arguments, answer, error, is_direct, note
+        logged.state.call_id,
+        _get_tool_name(logged, tool),
+        name,
+        tool_call_id,
+        arguments,
+        result,
+        error,
+        is_direct,
+        notice,
     )
 
 
-def _answer_of(state: Committed, tool: FencedTool | None) -> Any:
+def _decode_result(state: Committed, tool: FencedTool | None) -> Any:
     payload = parse_json_object(state.payload)
     if tool is None:
         return payload.get("returned")
-    return value_of(tool, payload, for_framework=True)
+    return deserialize_result_for_model(tool, payload, for_framework=True)
 
 
-def _error_of(seen: Seen, tool: FencedTool | None) -> NotDone:
+def _build_error(logged: Seen, tool: FencedTool | None) -> NotDone:
     """Build the error for a call that was aborted or is being rolled back.
 
     It omits the exception's message, because notices and restored errors bypass the framework's output hooks.
     """
-    state = seen.state
+    state = logged.state
     outcome: Escalated | Compensated | Compensating
-    if isinstance(seen.undo, Escalated):
-        outcome = type(seen.undo)(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
-    elif seen.undo is not None:
+    if isinstance(logged.undo, Escalated):
+        outcome = type(logged.undo)(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
+    elif logged.undo is not None:
         outcome = Compensating(state.call_id, state.incarnation, state.epoch, TAKEN_BACK)
     elif isinstance(state, Escalated | Compensated | Compensating):
         outcome = state
     else:
         outcome = Compensating(state.call_id, state.incarnation, state.epoch, "unknown")
-    return given_up(_name_of(seen, tool), outcome, replace(seen.facts, is_restored=True))
+    return build_aborted_error(_get_tool_name(logged, tool), outcome, replace(logged.facts, is_restored=True))
 
 
-def _short_id(seen: Seen) -> str:
-    return short(f"{seen.state.call_id}@{seen.state.incarnation}")[:8]
+def _short_id(logged: Seen) -> str:
+    return short_hash(f"{logged.state.call_id}@{logged.state.incarnation}")[:8]
 
 
-def _mark(seen: Seen) -> str:
+def _format_tag(logged: Seen) -> str:
     """Return the suffix that distinguishes notices about otherwise identical calls."""
-    return f"(call {_short_id(seen)})"
+    return f"(call {_short_id(logged)})"
 
 
-def _name_of(seen: Seen, tool: FencedTool | None) -> str:
+def _get_tool_name(logged: Seen, tool: FencedTool | None) -> str:
     if tool is None:
-        return seen.call.tool
+        return logged.call.tool
     return tool.name
 
 
-def _arguments(seen: Seen, tool: FencedTool | None) -> dict[str, Any]:
-    logged = parse_json_object(seen.call.arguments)
+def _decode_arguments(logged: Seen, tool: FencedTool | None) -> dict[str, Any]:
+    arguments = parse_json_object(logged.call.arguments)
     if tool is not None:
-        return tool.by_name(logged)
-    return {name: form for name, form in logged.items() if not name.startswith("@")}
+        return tool.by_name(arguments)
+    return {name: value for name, value in arguments.items() if not name.startswith("@")}
 
 
-def _without_texts(seen: Seen, tool: FencedTool | None) -> str:
-    return without_texts(_name_of(seen, tool), _arguments(seen, tool))
+def _format_redacted(logged: Seen, tool: FencedTool | None) -> str:
+    return format_redacted_call(_get_tool_name(logged, tool), _decode_arguments(logged, tool))
 
 
-def _with_texts(seen: Seen, tool: FencedTool | None) -> str:
-    arguments = json.dumps(_arguments(seen, tool), ensure_ascii=False)
-    if len(arguments) > _EXCERPT:
-        arguments = arguments[:_EXCERPT] + "…"
-    return f"{_name_of(seen, tool)}({arguments})"
+def _format_unredacted(logged: Seen, tool: FencedTool | None) -> str:
+    arguments = json.dumps(_decode_arguments(logged, tool), ensure_ascii=False)
+    if len(arguments) > _MAX_ARGUMENT_CHARS:
+        arguments = arguments[:_MAX_ARGUMENT_CHARS] + "…"
+    return f"{_get_tool_name(logged, tool)}({arguments})"

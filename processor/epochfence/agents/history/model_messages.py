@@ -26,9 +26,9 @@ from epochfence.errors import ClusterError, PortableError
 
 _RETRY_IF_STILL_WANTED = ADVICE[Advice.RETRY_IF_STILL_WANTED]
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
-_ONLY_THE_REST = "so do not repeat it as a whole. Do only what is missing."
+_DO_ONLY_MISSING = "so do not repeat it as a whole. Do only what is missing."
 
-Given = Committed | Compensated | Compensating | Escalated | Cancelled | Failed | None
+NotDoneOutcome = Committed | Compensated | Compensating | Escalated | Cancelled | Failed | None
 
 
 class FenceAwayError(ClusterError):
@@ -60,7 +60,7 @@ class NotDone(PortableError):  # noqa: N818 - a call outcome, not a programming 
     _advice = ""
     """The retry advice at the end of the message."""
 
-    def __init__(self, tool: str, outcome: Given, text: str) -> None:
+    def __init__(self, tool: str, outcome: NotDoneOutcome, text: str) -> None:
         super().__init__(text)
         self.tool = tool
         self.outcome = outcome
@@ -76,8 +76,8 @@ class NotDone(PortableError):  # noqa: N818 - a call outcome, not a programming 
         return isinstance(self.outcome, UnderWay)
 
 
-def given_up(
-    tool: str, outcome: AbortedState | Cancelled, facts: AdviceInputs, *, show_errors: bool = False
+def build_aborted_error(
+    tool: str, outcome: AbortedState | Cancelled, details: AdviceInputs, *, show_errors: bool = False
 ) -> NotDone:
     """Build the error for an aborted or cancelled call.
 
@@ -85,76 +85,76 @@ def given_up(
     """
     if isinstance(outcome, Cancelled):
         report = f"{tool} was cancelled before it began, and did nothing."
-        return _with_advice(tool, outcome, report, ADVICE[Advice.RETRY_ONLY_IF_ASKED])
+        return _build_error(tool, outcome, report, ADVICE[Advice.RETRY_ONLY_IF_ASKED])
     message = ""
-    if facts.error is not None:
-        message = texts.truncate_after_cause(facts.error.message) if show_errors else ""
-        facts = replace(facts, error=facts.error._replace(message=message))
-    report = texts.describe_failure(tool, outcome, facts)
-    error = _with_advice(tool, outcome, report, texts.describe_advice(outcome, facts), message)
-    error._may_stay = classify_effect(outcome, facts) not in NOT_DONE
+    if details.error is not None:
+        message = texts.truncate_after_cause(details.error.message) if show_errors else ""
+        details = replace(details, error=details.error._replace(message=message))
+    report = texts.describe_failure(tool, outcome, details)
+    error = _build_error(tool, outcome, report, texts.describe_advice(outcome, details), message)
+    error._may_stay = classify_effect(outcome, details) not in NOT_DONE
     return error
 
 
-def _with_advice(tool: str, outcome: Given, report: str, advice: str, error_message: str = "") -> NotDone:
+def _build_error(tool: str, outcome: NotDoneOutcome, report: str, advice: str, error_message: str = "") -> NotDone:
     error = NotDone(tool, outcome, f"{report} {advice}")
     error._advice = advice
     error._error_message = error_message
     return error
 
 
-def mask_like_server(error: NotDone, servers_text: str) -> None:
+def mask_like_server(error: NotDone, server_text: str) -> None:
     """Remove the tool's exception message from `error`, unless the server's own response would have shown it."""
-    if error._error_message not in servers_text:
+    if error._error_message not in server_text:
         error.args = (str(error).replace(f": {error._error_message})", ")", 1),)
 
 
-def end_of_call(call: str, end: object, facts: AdviceInputs) -> str:
+def describe_completion(call: str, outcome: object, details: AdviceInputs) -> str:
     """Describe the outcome of a call that the model last saw as running, being undone or unknown."""
-    if isinstance(end, Committed):
+    if isinstance(outcome, Committed):
         return f"{call} was still under way, and is done now. Do not repeat it."
-    if isinstance(end, Kept):
+    if isinstance(outcome, Kept):
         return f"{call} has ended: an operator has decided that its effect stays. Do not repeat it."
-    if isinstance(end, Escalated):
+    if isinstance(outcome, Escalated):
         return f"{call} could be neither finished nor undone, and its effect may stand. {FLAGGED} {_DO_NOT_REPEAT}"
     advice = _RETRY_IF_STILL_WANTED
-    if isinstance(end, AbortedState):
-        advice = texts.describe_advice(end, replace(facts, is_restored=True))
+    if isinstance(outcome, AbortedState):
+        advice = texts.describe_advice(outcome, replace(details, is_restored=True))
     return f"{call} has ended, and no effect of it stands. {advice}"
 
 
-def made_again(call: str) -> str:
+def describe_retried_call(call: str) -> str:
     return f"{call} has ended, and no effect of it stands. It was retried since. Go by the answer of the later call."
 
 
-def answer_lost(tool: str, outcome: Committed) -> NotDone:
-    return _with_advice(tool, outcome, f"{tool} was done, but its answer could not be delivered.", _DO_NOT_REPEAT)
+def build_result_lost_error(tool: str, outcome: Committed) -> NotDone:
+    return _build_error(tool, outcome, f"{tool} was done, but its answer could not be delivered.", _DO_NOT_REPEAT)
 
 
-def no_effect(tool: str, outcome: Failed | None, message: str) -> NotDone:
+def build_no_effect_error(tool: str, outcome: Failed | None, message: str) -> NotDone:
     return NotDone(tool, outcome, f"{tool} was not done, and had no effect: {message}")
 
 
-def busy(tool: str, reason: str) -> NotDone:
+def build_busy_error(tool: str, reason: str) -> NotDone:
     """Build the error for a call that timed out waiting for its resource or a thread."""
-    return _with_advice(tool, None, f"{no_effect(tool, None, reason)}.", texts.RETRY_WHEN_FREE)
+    return _build_error(tool, None, f"{build_no_effect_error(tool, None, reason)}.", texts.RETRY_WHEN_FREE)
 
 
-def with_standing_calls(error: NotDone, outer: str, done: Sequence[str], in_doubt: Sequence[str]) -> NotDone:
+def append_nested_effects(error: NotDone, parent_tool: str, done: Sequence[str], in_doubt: Sequence[str]) -> NotDone:
     """Return a copy of `error` that lists the nested calls which a retry of `parent_tool` would duplicate."""
     lines = [str(error).removesuffix(error._advice).rstrip()]
     if done:
-        lines.append(f"Within {outer}, these calls were done, and their effects stand: {', '.join(done)}.")
+        lines.append(f"Within {parent_tool}, these calls were done, and their effects stand: {', '.join(done)}.")
     if in_doubt:
-        lines.append(f"Within {outer}, these calls may have taken effect: {', '.join(in_doubt)}.")
-    advice = f"Another call of {outer} may repeat them, {_ONLY_THE_REST}"
+        lines.append(f"Within {parent_tool}, these calls may have taken effect: {', '.join(in_doubt)}.")
+    advice = f"Another call of {parent_tool} may repeat them, {_DO_ONLY_MISSING}"
     if error._may_stay or isinstance(error.outcome, Committed):
         advice = _DO_NOT_REPEAT
-    extended = _with_advice(error.tool, error.outcome, "\n".join(lines), advice, error._error_message)
+    extended = _build_error(error.tool, error.outcome, "\n".join(lines), advice, error._error_message)
     extended._may_stay = error._may_stay
     return extended
 
 
-def is_about_given_up_call(text: str) -> bool:
+def is_abort_message(text: str) -> bool:
     """Return whether a tool result contains retry advice generated by this or an older release."""
-    return any(advice in text for advice in (*ADVICE.values(), _ONLY_THE_REST, *ADVICE_UNTIL_0_6))
+    return any(advice in text for advice in (*ADVICE.values(), _DO_ONLY_MISSING, *ADVICE_UNTIL_0_6))

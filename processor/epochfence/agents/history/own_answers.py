@@ -11,35 +11,44 @@ import asyncio
 from collections.abc import Callable, Container, Sequence
 from typing import Any
 
-from epochfence.agents.history.model_messages import is_about_given_up_call
-from epochfence.agents.history.rules import shows
+from epochfence.agents.history.model_messages import is_abort_message
+from epochfence.agents.history.rules import contains_return_value
 from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, has_no_effect, parse_json_object
 from epochfence.calls.rollback import find_first_requests
 from epochfence.calls.turn_order import TURN_ID
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, TurnMark
 
-AnswersTo = Callable[[str], Sequence[Any]]
+ResultGetter = Callable[[str], Sequence[Any]]
 """Returns the contents of a tool_call_id's results, or nothing if they are known to come from the fence."""
 
-_MOST_CHECKED = 64
+_MAX_CHECKED = 64
 """Bounds the log queries per turn for applications that never record the end of a turn."""
 
 
-def requests_to_check(
-    entries: Sequence[LedgerRecord[ConversationEntry]], agent: str, answers_to: AnswersTo, only: Container[str] | None
+def select_requests_to_check(
+    entries: Sequence[LedgerRecord[ConversationEntry]],
+    agent: str,
+    get_results: ResultGetter,
+    site_ids: Container[str] | None,
 ) -> list[LedgerRecord[CallRequested]]:
     """Return the model's requests from unfinished turns that have a result of unknown origin.
 
     `site_ids`, unless None, limits the search to those model calls. An entry's "path" has one (site id, tool_call_id,
     tool) per enclosing model call, outermost first.
     """
-    ends = {one.entry.turn: one.number for one in entries if isinstance(one.entry, TurnMark) and one.entry.bookmark}
+    end_by_turn = {
+        record.entry.turn: record.number
+        for record in entries
+        if isinstance(record.entry, TurnMark) and record.entry.bookmark
+    }
     requests = [request for request in find_first_requests(entries, agent) if request.entry.note.get("path")]
-    if only is not None:
-        requests = [request for request in requests if request.entry.note["path"][0][0] in only]
-    unended = [request for request in requests if request.number > ends.get(request.entry.note.get(TURN_ID, ""), 0)]
-    return [request for request in unended[-_MOST_CHECKED:] if answers_to(_tool_call_id(request))]
+    if site_ids is not None:
+        requests = [request for request in requests if request.entry.note["path"][0][0] in site_ids]
+    unfinished = [
+        request for request in requests if request.number > end_by_turn.get(request.entry.note.get(TURN_ID, ""), 0)
+    ]
+    return [request for request in unfinished[-_MAX_CHECKED:] if get_results(_get_tool_call_id(request))]
 
 
 def find_bypassed_requests(
@@ -47,26 +56,28 @@ def find_bypassed_requests(
 ) -> list[LedgerRecord[CallRequested]]:
     """Return the requests for possibly denied calls. Finished turns count: another attempt may have finished them."""
     requests = [request for request in find_first_requests(entries, agent) if request.entry.note.get("path")]
-    return [request for request in requests if _tool_call_id(request) in tool_call_ids][-_MOST_CHECKED:]
+    return [request for request in requests if _get_tool_call_id(request) in tool_call_ids][-_MAX_CHECKED:]
 
 
-async def closed_by_application(
-    calls: CallLog, requests: Sequence[LedgerRecord[CallRequested]], answers_to: AnswersTo
+async def fetch_overridden_ids(
+    call_log: CallLog, requests: Sequence[LedgerRecord[CallRequested]], get_results: ResultGetter
 ) -> set[str]:
     """Return the call_ids whose logged outcome matches none of their results in the history."""
-    states = await asyncio.gather(*(calls.fetch_state(request.entry.call_id) for request in requests))
+    states = await asyncio.gather(*(call_log.fetch_state(request.entry.call_id) for request in requests))
     return {
         request.entry.call_id
         for request, state in zip(requests, states, strict=True)
-        if not any(_accounts_for(answer, state) for answer in answers_to(_tool_call_id(request)))
+        if not any(_reflects_outcome(result, state) for result in get_results(_get_tool_call_id(request)))
     }
 
 
-def _accounts_for(answer: Any, state: CallState | None) -> bool:
-    if state is None or has_no_effect(state) or is_about_given_up_call(str(answer)):
+def _reflects_outcome(result: Any, state: CallState | None) -> bool:
+    if state is None or has_no_effect(state) or is_abort_message(str(result)):
         return True
-    return isinstance(state, Committed) and shows(answer, parse_json_object(state.payload).get("returned"))
+    return isinstance(state, Committed) and contains_return_value(
+        result, parse_json_object(state.payload).get("returned")
+    )
 
 
-def _tool_call_id(request: LedgerRecord[CallRequested]) -> str:
+def _get_tool_call_id(request: LedgerRecord[CallRequested]) -> str:
     return str(request.entry.note["path"][0][1])

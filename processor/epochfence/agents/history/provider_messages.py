@@ -12,41 +12,41 @@ from typing import Any, ClassVar
 from epochfence.agents.history import rules
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
 
-_KINDS = {"user": MessageKind.USER, "assistant": MessageKind.MODEL}
+_KIND_BY_ROLE = {"user": MessageKind.USER, "assistant": MessageKind.MODEL}
 
 
-def object_in(arguments: str) -> dict[str, Any] | None:
+def parse_arguments(arguments: str) -> dict[str, Any] | None:
     """Parse a call's arguments. Return None unless they are a JSON object."""
     try:
-        given = json.loads(arguments or "{}")
+        parsed = json.loads(arguments or "{}")
     except ValueError:
         return None
-    return given if isinstance(given, dict) else None
+    return parsed if isinstance(parsed, dict) else None
 
 
-def text_item(role: str, text: str) -> Any:
+def build_text_item(role: str, text: str) -> Any:
     """Build a text message, which looks the same in all formats."""
     return {"role": role, "content": text}
 
 
-def text_of(item: Any) -> str:
-    content = content_of(item)
+def get_text(item: Any) -> str:
+    content = get_content(item)
     if isinstance(content, list):
-        return "".join(str(_fields(part).get("text", "")) for part in content)
+        return "".join(str(_as_mapping(part).get("text", "")) for part in content)
     return content if isinstance(content, str) else ""
 
 
-def _attachments_of(item: Any) -> list[Any]:
-    content = _fields(item).get("content")
-    return [part for part in content if "text" not in _fields(part)] if isinstance(content, list) else []
+def _get_attachments(item: Any) -> list[Any]:
+    content = _as_mapping(item).get("content")
+    return [part for part in content if "text" not in _as_mapping(part)] if isinstance(content, list) else []
 
 
-CONTENT = ContentReader(text_of, _attachments_of)
+CONTENT_READER = ContentReader(get_text, _get_attachments)
 
 
-def content_of(answer: Any) -> Any:
+def get_content(item: Any) -> Any:
     """Return the item's content, either a string or a list of blocks."""
-    fields = _fields(answer)
+    fields = _as_mapping(item)
     return fields.get("content", fields.get("output"))
 
 
@@ -57,33 +57,33 @@ class MessageFormat(ABC):
     needs_bridge: ClassVar[bool] = False
     """Whether an assistant message must separate a tool result from a following user message."""
 
-    def read(self, items: Iterable[Any]) -> list[Message[Any]]:
-        return [self.translated(item) for item in items]
+    def wrap_all(self, items: Iterable[Any]) -> list[Message[Any]]:
+        return [self.wrap(item) for item in items]
 
-    def write(self, messages: Iterable[Message[Any]]) -> list[Any]:
+    def unwrap_all(self, messages: Iterable[Message[Any]]) -> list[Any]:
         """Return the provider's items, with any notices appended to their content."""
-        return [self._with_note(message) for message in messages]
+        return [self._unwrap(message) for message in messages]
 
     @abstractmethod
-    def translated(self, item: Any) -> Message[Any]:
+    def wrap(self, item: Any) -> Message[Any]:
         """Classify one item."""
 
     @abstractmethod
-    def call(self, asked: AskedCall) -> Any:
+    def build_call(self, tool_call: AskedCall) -> Any:
         """Build an assistant item that requests the call."""
 
     @abstractmethod
-    def answer(self, tool_call_id: str, content: Any) -> Any:
+    def build_result(self, tool_call_id: str, content: Any) -> Any:
         """Build a tool result item."""
 
-    def _with_note(self, message: Message[Any]) -> Any:
+    def _unwrap(self, message: Message[Any]) -> Any:
         if not message.note or message.kind is MessageKind.NOTE:
             return message.item
-        fields = _fields(message.item)
+        fields = _as_mapping(message.item)
         name = "output" if "output" in fields else "content"
         content = fields.get(name) or ""
         if isinstance(content, str):
-            return {**fields, name: rules.with_note(content, message.note)}
+            return {**fields, name: rules.append_notice(content, message.note)}
         return {**fields, name: [*content, {"type": self.text_type, "text": message.note}]}
 
 
@@ -92,19 +92,21 @@ class ChatCompletionsFormat(MessageFormat):
 
     needs_bridge = True
 
-    def translated(self, item: Any) -> Message[Any]:
-        fields = _fields(item)
+    def wrap(self, item: Any) -> Message[Any]:
+        fields = _as_mapping(item)
         if fields.get("role") == "tool":
-            return _answer(item, fields["tool_call_id"])
-        calls = map(_fields, fields.get("tool_calls") or ())
-        return _message(item, [_function_call(call["id"], _fields(call.get("function"))) for call in calls])
+            return _wrap_result(item, fields["tool_call_id"])
+        calls = map(_as_mapping, fields.get("tool_calls") or ())
+        return _wrap_message(
+            item, [_parse_function_call(call["id"], _as_mapping(call.get("function"))) for call in calls]
+        )
 
-    def call(self, asked: AskedCall) -> Any:
-        function = {"name": asked.name, "arguments": json.dumps(asked.arguments)}
-        call = {"id": asked.tool_call_id, "type": "function", "function": function}
+    def build_call(self, tool_call: AskedCall) -> Any:
+        function = {"name": tool_call.name, "arguments": json.dumps(tool_call.arguments)}
+        call = {"id": tool_call.tool_call_id, "type": "function", "function": function}
         return {"role": "assistant", "content": None, "tool_calls": [call]}
 
-    def answer(self, tool_call_id: str, content: Any) -> Any:
+    def build_result(self, tool_call_id: str, content: Any) -> Any:
         return {"role": "tool", "tool_call_id": tool_call_id, "content": content}
 
 
@@ -113,37 +115,42 @@ class ResponsesFormat(MessageFormat):
 
     text_type = "input_text"
 
-    def translated(self, item: Any) -> Message[Any]:
-        fields = _fields(item)
-        kind = fields.get("type") or ""
-        if kind == "function_call_output":
-            return _answer(item, fields["call_id"])
-        if kind == "function_call" and not fields.get("async"):
-            return _message(item, [_function_call(fields["call_id"], fields)], is_part=True)
-        if kind == "reasoning" or kind.endswith("_call"):
+    def wrap(self, item: Any) -> Message[Any]:
+        fields = _as_mapping(item)
+        item_type = fields.get("type") or ""
+        if item_type == "function_call_output":
+            return _wrap_result(item, fields["call_id"])
+        if item_type == "function_call" and not fields.get("async"):
+            return _wrap_message(item, [_parse_function_call(fields["call_id"], fields)], is_part=True)
+        if item_type == "reasoning" or item_type.endswith("_call"):
             return Message(MessageKind.MODEL, item, is_part=True)
-        return _message(item, [], is_part=True)
+        return _wrap_message(item, [], is_part=True)
 
-    def call(self, asked: AskedCall) -> Any:
-        arguments = json.dumps(asked.arguments)
-        return {"type": "function_call", "call_id": asked.tool_call_id, "name": asked.name, "arguments": arguments}
+    def build_call(self, tool_call: AskedCall) -> Any:
+        arguments = json.dumps(tool_call.arguments)
+        return {
+            "type": "function_call",
+            "call_id": tool_call.tool_call_id,
+            "name": tool_call.name,
+            "arguments": arguments,
+        }
 
-    def answer(self, tool_call_id: str, content: Any) -> Any:
+    def build_result(self, tool_call_id: str, content: Any) -> Any:
         return {"type": "function_call_output", "call_id": tool_call_id, "output": content}
 
 
 class AnthropicFormat(MessageFormat):
     """Anthropic's Messages API. Tool results are blocks in a user message, and each is wrapped separately."""
 
-    def read(self, items: Iterable[Any]) -> list[Message[Any]]:
-        return super().read(part for item in items for part in self._parts_of(item))
+    def wrap_all(self, items: Iterable[Any]) -> list[Message[Any]]:
+        return super().wrap_all(part for item in items for part in self._split_results(item))
 
-    def write(self, messages: Iterable[Message[Any]]) -> list[Any]:
+    def unwrap_all(self, messages: Iterable[Message[Any]]) -> list[Any]:
         """Regroup consecutive result blocks into one user message."""
         items: list[Any] = []
         results: list[Any] = []
-        for item in super().write(messages):
-            if _fields(item).get("type") != "tool_result":
+        for item in super().unwrap_all(messages):
+            if _as_mapping(item).get("type") != "tool_result":
                 items.append(item)
                 results = []
                 continue
@@ -152,57 +159,62 @@ class AnthropicFormat(MessageFormat):
             results.append(item)
         return items
 
-    def translated(self, item: Any) -> Message[Any]:
-        if _fields(item).get("type") == "tool_result":
-            return _answer(item, _fields(item)["tool_use_id"])
-        uses = map(_fields, _blocks(item, "tool_use"))
-        return _message(item, [AskedCall(use["id"], use["name"], use["input"]) for use in uses])
+    def wrap(self, item: Any) -> Message[Any]:
+        if _as_mapping(item).get("type") == "tool_result":
+            return _wrap_result(item, _as_mapping(item)["tool_use_id"])
+        uses = map(_as_mapping, _get_blocks(item, "tool_use"))
+        return _wrap_message(item, [AskedCall(use["id"], use["name"], use["input"]) for use in uses])
 
-    def call(self, asked: AskedCall) -> Any:
-        use = {"type": "tool_use", "id": asked.tool_call_id, "name": asked.name, "input": dict(asked.arguments)}
+    def build_call(self, tool_call: AskedCall) -> Any:
+        use = {
+            "type": "tool_use",
+            "id": tool_call.tool_call_id,
+            "name": tool_call.name,
+            "input": dict(tool_call.arguments),
+        }
         return {"role": "assistant", "content": [use]}
 
-    def answer(self, tool_call_id: str, content: Any) -> Any:
+    def build_result(self, tool_call_id: str, content: Any) -> Any:
         return {"type": "tool_result", "tool_use_id": tool_call_id, "content": content}
 
-    def _parts_of(self, item: Any) -> Iterator[Any]:
-        results = _blocks(item, "tool_result")
+    def _split_results(self, item: Any) -> Iterator[Any]:
+        results = _get_blocks(item, "tool_result")
         if not results:
             yield item
             return
         yield from results
-        rest = [block for block in _fields(item)["content"] if block not in results]
+        rest = [block for block in _as_mapping(item)["content"] if block not in results]
         if rest:
-            yield {**_fields(item), "content": rest}
+            yield {**_as_mapping(item), "content": rest}
 
 
-def _fields(item: Any) -> Mapping[str, Any]:
+def _as_mapping(item: Any) -> Mapping[str, Any]:
     return item if isinstance(item, dict | Mapping) else getattr(item, "__dict__", {})
 
 
-def _blocks(item: Any, kind: str) -> list[Any]:
-    content = _fields(item).get("content")
+def _get_blocks(item: Any, block_type: str) -> list[Any]:
+    content = _as_mapping(item).get("content")
     if not isinstance(content, list):
         return []
-    return [block for block in content if _fields(block).get("type") == kind]
+    return [block for block in content if _as_mapping(block).get("type") == block_type]
 
 
-def _function_call(tool_call_id: str, function: Mapping[str, Any]) -> AskedCall:
-    return AskedCall(tool_call_id or "", function.get("name", ""), object_in(function.get("arguments", "")) or {})
+def _parse_function_call(tool_call_id: str, function: Mapping[str, Any]) -> AskedCall:
+    return AskedCall(tool_call_id or "", function.get("name", ""), parse_arguments(function.get("arguments", "")) or {})
 
 
-def _answer(item: Any, tool_call_id: str) -> Message[Any]:
-    kind = rules.kind_of_restored(tool_call_id) if rules.is_restored_id(tool_call_id) else MessageKind.ANSWER
+def _wrap_result(item: Any, tool_call_id: str) -> Message[Any]:
+    kind = rules.classify_restored_id(tool_call_id) if rules.is_restored_id(tool_call_id) else MessageKind.ANSWER
     return Message(kind, item, answers=tool_call_id or "")
 
 
-def _message(item: Any, calls: list[AskedCall], *, is_part: bool = False) -> Message[Any]:
+def _wrap_message(item: Any, calls: list[AskedCall], *, is_part: bool = False) -> Message[Any]:
     if calls and rules.is_restored_id(calls[0].tool_call_id):
-        return Message(rules.kind_of_restored(calls[0].tool_call_id), item, calls)
+        return Message(rules.classify_restored_id(calls[0].tool_call_id), item, calls)
     if calls:
         return Message(MessageKind.MODEL, item, calls, is_part=is_part)
-    fields = _fields(item)
-    kind = _KINDS.get(fields.get("role", ""), MessageKind.OTHER)
+    fields = _as_mapping(item)
+    kind = _KIND_BY_ROLE.get(fields.get("role", ""), MessageKind.OTHER)
     if kind is MessageKind.MODEL or isinstance(fields.get("content"), str):
-        kind = rules.kind_of_text(kind, text_of(item))
-    return Message(kind, item, is_part=is_part, note=text_of(item) if kind is MessageKind.NOTE else "")
+        kind = rules.classify_text(kind, get_text(item))
+    return Message(kind, item, is_part=is_part, note=get_text(item) if kind is MessageKind.NOTE else "")

@@ -13,29 +13,29 @@ from epochfence.agents.tool_options import FencedTool
 
 
 @dataclass(frozen=True)
-class Recorded:
+class RecordedResult:
     """A stub that the `@fenced` wrapper calls instead of the Fence, for one tool."""
 
-    tool: str
-    answer: Any
+    tool_name: str
+    result: Any
 
     def has(self, tool: FencedTool) -> bool:
-        return tool.name == self.tool
+        return tool.name == self.tool_name
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        return self.answer
+        return self.result
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        return self.answer
+        return self.result
 
 
-RECORDED: ContextVar[Recorded | None] = ContextVar("epochfence_recorded", default=None)
+RECORDED_RESULT: ContextVar[RecordedResult | None] = ContextVar("epochfence_recorded", default=None)
 
 
 @contextmanager
-def answering(tool: str, answer: Any) -> Iterator[None]:
-    token = RECORDED.set(Recorded(tool, answer))
+def replay_result(tool_name: str, result: Any) -> Iterator[None]:
+    token = RECORDED_RESULT.set(RecordedResult(tool_name, result))
     try:
         yield
     finally:
-        RECORDED.reset(token)
+        RECORDED_RESULT.reset(token)

@@ -24,51 +24,51 @@ from epochfence.system.bounded_dict import BoundedDict
 TOOL_CALL = "tool_call"
 """Metadata key on a request made in a step. Its value is [tool_call_id, tool name]."""
 
-_MOST_REMEMBERED = 10_000
+_MAX_TRACKED = 10_000
 
 
 class StepOutcomes:
     """Delivery state for one fence. Use it only on the fence's event loop."""
 
     def __init__(self) -> None:
-        self._waiting: Counter[str] = Counter()
-        self._cancelled: dict[str, None] = BoundedDict(_MOST_REMEMBERED)
-        self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MOST_REMEMBERED)
+        self._waiters_by_step: Counter[str] = Counter()
+        self._cancelled_steps: dict[str, None] = BoundedDict(_MAX_TRACKED)
+        self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MAX_TRACKED)
         """Request metadata of returned successes, by (conversation, call_id)."""
-        self._has_reader = False
-        self.stopped: dict[str, None] = BoundedDict(_MOST_REMEMBERED)
+        self._was_missed_called = False
+        self.stopped: dict[str, None] = BoundedDict(_MAX_TRACKED)
         """The site ids (see `CallSite.path`) of model tool calls whose latest caller was cancelled."""
 
-    async def wait(self, calls: Calls, started: Started) -> Ended:
+    async def wait(self, runtime: Calls, started: Started) -> Ended:
         """Wait for a call, and track whether its caller receives a success or stops waiting."""
         request = started.call.request
         if request.conversation is None or TOOL_CALL not in request.note:
-            return await self._wait_for_model(calls, started)
+            return await self._wait_for_model_call(runtime, started)
         step = request.identity.step
-        self._waiting[step] += 1
+        self._waiters_by_step[step] += 1
         try:
-            ended = await calls.wait(started)
+            call_result = await runtime.wait(started)
         except BaseException:
-            self._cancelled[step] = None
+            self._cancelled_steps[step] = None
             raise
         finally:
-            self._waiting[step] -= 1
-            if not self._waiting[step]:
-                del self._waiting[step]
-        if isinstance(ended.outcome, Committed):
-            self._returned[request.conversation, ended.outcome.call_id] = request.note
-        return ended
+            self._waiters_by_step[step] -= 1
+            if not self._waiters_by_step[step]:
+                del self._waiters_by_step[step]
+        if isinstance(call_result.outcome, Committed):
+            self._returned[request.conversation, call_result.outcome.call_id] = request.note
+        return call_result
 
-    async def _wait_for_model(self, calls: Calls, started: Started) -> Ended:
+    async def _wait_for_model_call(self, runtime: Calls, started: Started) -> Ended:
         path = started.call.request.note.get("path")
         if not path:
-            return await calls.wait(started)
-        outermost = path[0][0]
-        self.stopped.pop(outermost, None)
+            return await runtime.wait(started)
+        root_site_id = path[0][0]
+        self.stopped.pop(root_site_id, None)
         try:
-            return await calls.wait(started)
+            return await runtime.wait(started)
         except CancelledError:
-            self.stopped[outermost] = None
+            self.stopped[root_site_id] = None
             raise
 
     def is_lost(
@@ -79,26 +79,26 @@ class StepOutcomes:
         `is_known(tool_call_id, tool)` is the application's optional check for a result in its history.
         """
         step = entry.get("step")
-        if step in self._waiting:
+        if step in self._waiters_by_step:
             return None
         if is_known is not None and not is_known(*entry[TOOL_CALL]):
             return True
         if step is None or entry.get(IS_AWAITED) or (conversation, entry["call"]) in self._returned:
             return False
-        return is_known is None or step in self._cancelled
+        return is_known is None or step in self._cancelled_steps
 
-    def note_bookmarked(self, conversation: str, call_ids: Iterable[str]) -> None:
+    def mark_bookmarked(self, conversation: str, call_ids: Iterable[str]) -> None:
         """Stop tracking calls that a bookmark returned to the application now covers."""
-        self._has_reader = True
+        self._was_missed_called = True
         for call_id in call_ids:
             self._returned.pop((conversation, call_id), None)
 
-    def forget(self) -> None:
+    def discard_returned(self) -> None:
         """Treat returned results as undelivered, because the application failed and may not have saved them."""
         self._returned.clear()
 
-    async def record(self, calls: CallLog, agent: str) -> None:
+    async def record_deliveries(self, call_log: CallLog, agent: str) -> None:
         """Write the remaining deliveries to the log, unless the application never called `fence.missed`."""
-        while self._has_reader and self._returned:
-            (conversation, call_id), note = self._returned.popitem()
-            await calls.ledger(ledgers.conversation(conversation)).append(CallTold(call_id, agent, note))
+        while self._was_missed_called and self._returned:
+            (conversation, call_id), metadata = self._returned.popitem()
+            await call_log.ledger(ledgers.conversation(conversation)).append(CallTold(call_id, agent, metadata))

@@ -36,17 +36,17 @@ class TurnLog:
     Methods that write raise SupersededError if a newer exclusive run has taken over the conversation.
     """
 
-    def __init__(self, calls: CallLog, agent: str, conversation: str, turn: Turn, bookmark: str | None) -> None:
-        self._calls = calls
+    def __init__(self, call_log: CallLog, agent: str, conversation: str, turn: Turn, bookmark: str | None) -> None:
+        self._call_log = call_log
         self._conversation = conversation
         self._agent = agent
         self._turn = turn
         self._bookmark = bookmark
-        self._ledger = calls.ledger(ledgers.conversation(conversation))
+        self._ledger = call_log.ledger(ledgers.conversation(conversation))
         self._mark = None if turn.ids is None else turn.ids.mark(conversation, agent)
-        self._stored: dict[str, set[str]] = {}
+        self._rolled_back_by_turn: dict[str, set[str]] = {}
         """For each turn visited under rule 2: the call_ids rolled back since its latest attempt started."""
-        self.texts = TextReceipts(calls, agent, conversation, turn.texts)
+        self.receipts = TextReceipts(call_log, agent, conversation, turn.texts)
 
     async def begin(self) -> LedgerHead | None:
         """Return the ledger head. On a turn's first request, record the turn's start in the same round trip."""
@@ -61,11 +61,11 @@ class TurnLog:
         """Start the turn's exclusive run. Return None if it has already started."""
         assert self._turn.run is not None
         assert self._mark is not None
-        return await self._turn.run.begin(self._calls, self._conversation, self._mark)
+        return await self._turn.run.begin(self._call_log, self._conversation, self._mark)
 
     async def _append(self, mark: TurnMark) -> LedgerHead | None:
         run = self._turn.run
-        if run is not None and run.has_begun_in(self._calls):
+        if run is not None and run.has_begun_in(self._call_log):
             return await run.append_if_current(mark)
         return await self._ledger.append(mark)
 
@@ -81,7 +81,7 @@ class TurnLog:
         else:
             head = await self._append(replace(self._mark, is_end=True, bookmark=self._bookmark))
         if not self._turn.is_declared:
-            await self.texts.record_end(head, self._bookmark, reply)
+            await self.receipts.record_end(head, self._bookmark, reply)
 
     async def begin_reading(self, *, has_open_calls: bool) -> tuple[LedgerHead | None, str | None]:
         """Call `begin`, and return (head, bookmark to read from).
@@ -92,66 +92,66 @@ class TurnLog:
         if self._bookmark is not None or (has_open_calls and not self._turn.is_declared):
             return await self.begin(), self._bookmark
         if not self._turn.is_declared:
-            head, start = await asyncio.gather(self.begin(), self.texts.bookmark())
+            head, start = await asyncio.gather(self.begin(), self.receipts.bookmark())
             return head, start
         head = await self.begin()
         if head is None or head.count == 1:
             return head, None
-        return head, await self._bookmark_of_stored_turn(head) or await self.texts.bookmark()
+        return head, await self._find_stored_turn_bookmark(head) or await self.receipts.bookmark()
 
-    async def _bookmark_of_stored_turn(self, head: LedgerHead) -> str | None:
+    async def _find_stored_turn_bookmark(self, head: LedgerHead) -> str | None:
         """Follow the `after` links back to a finished turn and return its bookmark, if any (rule 2)."""
         assert self._mark is not None
-        present = self._mark.turn
-        wanted = self._mark.after
+        current_turn = self._mark.turn
+        target_turn = self._mark.after
         has_other_turns = False
-        taken_back = set()
+        rolled_back = set()
         entries: Any = self._ledger.iter_newest_first(head)
         async with aclosing(entries):
-            async for numbered in entries:
-                mark = numbered.entry
-                if wanted is None:
+            async for record in entries:
+                entry = record.entry
+                if target_turn is None:
                     return None
-                if isinstance(mark, CallTakenBack):
-                    taken_back.add(mark.call_id)
-                if not isinstance(mark, TurnMark) or mark.agent != self._agent:
+                if isinstance(entry, CallTakenBack):
+                    rolled_back.add(entry.call_id)
+                if not isinstance(entry, TurnMark) or entry.agent != self._agent:
                     continue
-                has_other_turns |= mark.is_declared and mark.turn != present and mark.after != wanted
-                if mark.turn != wanted:
+                has_other_turns |= entry.is_declared and entry.turn != current_turn and entry.after != target_turn
+                if entry.turn != target_turn:
                     continue
-                self._stored[mark.turn] = set(taken_back)
-                if mark.bookmark is not None and mark.turn != present:
-                    return mark.bookmark
-                wanted = mark.after
-        if has_other_turns and not self._stored:
+                self._rolled_back_by_turn[entry.turn] = set(rolled_back)
+                if entry.bookmark is not None and entry.turn != current_turn:
+                    return entry.bookmark
+                target_turn = entry.after
+        if has_other_turns and not self._rolled_back_by_turn:
             log.warning(
                 "`after` names no turn of this conversation, so the model is told all calls that its history lacks",
                 what_to_do="pass the id that the newest stored turn had as `turn`",
             )
         return None
 
-    async def calls_of_earlier_tries(self, head: LedgerHead) -> set[str]:
+    async def fetch_earlier_attempt_ids(self, head: LedgerHead) -> set[str]:
         """Return the call_ids that the model requested under the current turn id, since the turn `after`."""
         assert self._mark is not None
         call_ids = set()
         entries: Any = self._ledger.iter_newest_first(head)
         async with aclosing(entries):
-            async for numbered in entries:
-                entry = numbered.entry
+            async for record in entries:
+                entry = record.entry
                 if isinstance(entry, TurnMark) and entry.turn == self._mark.after != self._mark.turn:
                     break
-                is_present = isinstance(entry, CallRequested) and entry.note.get(TURN_ID) == self._mark.turn
-                if is_present and not entry.note["inside"]:
+                is_current = isinstance(entry, CallRequested) and entry.note.get(TURN_ID) == self._mark.turn
+                if is_current and not entry.note["inside"]:
                     call_ids.add(entry.call_id)
         return call_ids
 
-    def is_undone_since_stored(self, seen: Seen) -> bool:
+    def is_undone_since_stored(self, logged: Seen) -> bool:
         """Return whether the call was rolled back after its turn, whose stored text may still claim success."""
-        return seen.call.call_id in self._stored.get(seen.entry.get(TURN_ID, ""), ())
+        return logged.call.call_id in self._rolled_back_by_turn.get(logged.entry.get(TURN_ID, ""), ())
 
-    def has_ids_for(self, seen: Seen) -> bool:
+    def can_compare_ids(self, logged: Seen) -> bool:
         """Return whether turn ids alone can decide if the call belongs to the current turn."""
-        return self._turn.is_declared and bool(seen.entry.get(DECLARED) or self.is_present(seen))
+        return self._turn.is_declared and bool(logged.entry.get(DECLARED) or self.is_in_current_turn(logged))
 
-    def is_present(self, seen: Seen) -> bool:
-        return self._mark is not None and seen.entry.get(TURN_ID) == self._mark.turn
+    def is_in_current_turn(self, logged: Seen) -> bool:
+        return self._mark is not None and logged.entry.get(TURN_ID) == self._mark.turn

@@ -27,7 +27,7 @@ log = Log()
 
 
 @cache
-def _warn_of_missing_after() -> None:
+def _warn_missing_after() -> None:
     log.warning(
         "a run has the option `turn` without `after`, so it is not used as a turn id",
         what_to_do="if it is one, also pass `after`: the id of the newest stored turn, or None for a first turn",
@@ -35,14 +35,14 @@ def _warn_of_missing_after() -> None:
 
 
 @cache
-def _warn_of_unused_exclusive() -> None:
+def _warn_unused_exclusive() -> None:
     log.warning(
         "the option `exclusive` of a run is not used, so an overlapping run can repeat its calls",
         what_to_do="pass it as True, beside both `turn` and `after`",
     )
 
 
-def create_run(*, exclusive: bool) -> ExclusiveRun | None:
+def create_exclusive_run(*, exclusive: bool) -> ExclusiveRun | None:
     """Return a new ExclusiveRun if requested. Raises UsageError if `exclusive` is not a bool."""
     must_be(bool, exclusive=exclusive)
     return ExclusiveRun() if exclusive else None
@@ -54,7 +54,7 @@ def is_exclusive(options: Mapping[str, Any] | None) -> bool:
         return False
     if options["exclusive"] is True and options.get("turn") is not None and "after" in options:
         return True
-    _warn_of_unused_exclusive()
+    _warn_unused_exclusive()
     return False
 
 
@@ -94,7 +94,7 @@ class TurnIds:
         if options and options.get("turn") is not None:
             if "after" in options:
                 return cls.declared(options["turn"], options["after"], run)
-            _warn_of_missing_after()
+            _warn_missing_after()
         return cls(own_id) if own_id else None
 
     def mark(self, conversation: str, agent: str) -> TurnMark:
@@ -132,8 +132,8 @@ class Turn:
             fields[TURN_ID] = hash_turn_id(conversation, self.ids.turn)
         if self.is_declared:
             fields[DECLARED] = True
-        elif texts := self.texts():
-            fields |= texts.without_older().salted(conversation).to_fields()
+        elif text_turn := self.texts():
+            fields |= text_turn.without_older().salted(conversation).to_fields()
         return fields
 
 
@@ -148,18 +148,18 @@ def turn_of(
 
     Return None if there is neither an id nor a user message.
     """
-    translated = [Message(kind, text) for kind, text in messages]
-    return turn_of_messages(translated, ContentReader(lambda text: text), TurnIds.declared(turn, after, exclusive_run))
+    wrapped = [Message(kind, text) for kind, text in messages]
+    return find_current_turn(wrapped, ContentReader(lambda text: text), TurnIds.declared(turn, after, exclusive_run))
 
 
-def turn_of_messages(
+def find_current_turn(
     messages: Sequence[Message[Item]], content: ContentReader[Item], ids: TurnIds | None = None
 ) -> Turn | None:
     """Like `turn_of`, for wrapped messages. There may be no user message if the provider stores the history."""
-    later = set[MessageKind]()
+    later_kinds = set[MessageKind]()
     for message in reversed(messages):
         if message.kind is MessageKind.USER:
-            texts = cache(partial(text_turn_of, messages, content))
-            return Turn(ids, MessageKind.MODEL not in later, texts, MessageKind.RESTORED in later)
-        later.add(message.kind)
+            get_text_turn = cache(partial(text_turn_of, messages, content))
+            return Turn(ids, MessageKind.MODEL not in later_kinds, get_text_turn, MessageKind.RESTORED in later_kinds)
+        later_kinds.add(message.kind)
     return Turn(ids) if ids is not None and ids.is_declared else None

@@ -16,14 +16,14 @@ from contextlib import suppress
 from typing import Any
 
 from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
-from epochfence.agents.identity.changed_tools import Comparison
-from epochfence.agents.identity.key_text import earlier_key_texts, key_text
-from epochfence.agents.identity.method_objects import is_by_texts, texts_of
+from epochfence.agents.identity.changed_tools import CallMatcher
+from epochfence.agents.identity.key_text import format_key, list_former_key_texts
+from epochfence.agents.identity.method_objects import get_identifying_attributes, is_digest_tag
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallSite, ModelCall
-from epochfence.agents.tool_options import NOT_SAID, FenceInterface, OfArguments
-from epochfence.agents.values.arguments import Given, Values
-from epochfence.agents.values.stored_arguments import OBJECT
+from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface
+from epochfence.agents.values.arguments import CallArguments, CallbackArguments
+from epochfence.agents.values.stored_arguments import INSTANCE_KEY
 from epochfence.calls import Identity, Key
 from epochfence.calls.identity import StepIdentity
 from epochfence.calls.key_conflicts import KeyConflict
@@ -36,17 +36,19 @@ class NoKeyError(UsageError):
     """The tool's `key` function could not derive a key from the arguments."""
 
 
-def identity_of(fence: FenceInterface, given: Given, site: CallSite | None, model_call: ModelCall | None) -> Identity:
+def resolve_identity(
+    fence: FenceInterface, arguments: CallArguments, site: CallSite | None, model_call: ModelCall | None
+) -> Identity:
     """Return the call's identity, or raise UsageError. Pass `model_call` only if the model requested this very call."""
-    tool = given.tool
+    tool = arguments.tool
     if tool.key is not None:
-        return _by_key(fence, given, tool.key, site, model_call)
+        return _identify_by_key(fence, arguments, tool.key, site, model_call)
     if site is None and call_sites.IS_IN_UNDO.get():
         raise UsageError(
             f"{tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
             "backend. Move its work into a function without @fenced, and call that from both"
         )
-    comparison = Comparison(given, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
+    comparison = CallMatcher(arguments, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
     try:
         if site is None:
             raise UsageError(
@@ -54,8 +56,8 @@ def identity_of(fence: FenceInterface, given: Given, site: CallSite | None, mode
                 "starts needs epochfence.agents.carry(function)"
             )
         if model_call is None:
-            return _in_step(fence, given, site.step, comparison)
-        return _of_model(given, site, model_call, comparison)
+            return _identify_by_step(fence, arguments, site.step, comparison)
+        return _identify_by_model_call(arguments, site, model_call, comparison)
     except UsageError as error:
         raise UsageError(
             f"{tool.name} is fenced, and the call has no identity: {error}. A tool with a key needs nothing "
@@ -63,49 +65,59 @@ def identity_of(fence: FenceInterface, given: Given, site: CallSite | None, mode
         ) from error
 
 
-def what_of(given: Given) -> str:
+def get_call_fingerprint(arguments: CallArguments) -> str:
     """Return a string that identical calls share within one attempt of a step."""
-    return f"{given.tool.name} {given.what}"
+    return f"{arguments.tool.name} {arguments.fingerprint}"
 
 
-def _of_model(given: Given, site: CallSite, call: ModelCall, comparison: Comparison) -> Identity:
-    call_id = site.salted(call.identity()).call_id
-    earlier = []
+def _identify_by_model_call(
+    arguments: CallArguments, site: CallSite, call: ModelCall, comparison: CallMatcher
+) -> Identity:
+    call_id = site.apply_salt(call.identity()).call_id
+    legacy_ids = []
     if call.earlier is not None and not site.salt:
-        earlier = [identity.call_id for identity in call.earlier()]
+        legacy_ids = [identity.call_id for identity in call.earlier()]
     changed_id = None
     if not call.refuse_changes:
-        changed_id = call_ids.for_business_key("changed", call_id, given.name, given.digest)
+        changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
     return Identity(
-        call_id, is_same=comparison.is_same, changed_id=changed_id, earlier=earlier, doubt_about=comparison.doubt_about
+        call_id,
+        is_same=comparison.is_same,
+        changed_id=changed_id,
+        earlier=legacy_ids,
+        doubt_about=comparison.get_ambiguity_error,
     )
 
 
-def _in_step(fence: FenceInterface, given: Given, step: call_sites.Step, comparison: Comparison) -> Identity:
-    slots = step.slots(fence)
-    what = what_of(given)
-    if step.repeats and given.owner is not NOT_SAID:
-        _refuse_unknown_object(given, step.owners.setdefault(what, given.owner))
-    if what in step.returned:
+def _identify_by_step(
+    fence: FenceInterface, arguments: CallArguments, step: call_sites.StepState, comparison: CallMatcher
+) -> Identity:
+    slots = step.get_slots(fence)
+    fingerprint = get_call_fingerprint(arguments)
+    if step.deduplicate and arguments.instance is not UNSET:
+        _require_same_instance(arguments, step.owners.setdefault(fingerprint, arguments.instance))
+    if fingerprint in step.returned:
         warnings.warn(
-            f"{given.tool.name} was called a second time with equal arguments in one step. It gets the first "
+            f"{arguments.tool.name} was called a second time with equal arguments in one step. It gets the first "
             'answer, and does not run. Write fence.step(…, repeats="new") if each call is meant to run',
             RepeatedCallWarning,
-            stacklevel=_level_of_caller(),
+            stacklevel=_find_stacklevel(),
         )
-    return StepIdentity(slots, what, comparison.is_same, comparison.doubt_about)
+    return StepIdentity(slots, fingerprint, comparison.is_same, comparison.get_ambiguity_error)
 
 
-def _refuse_unknown_object(given: Given, first: object) -> None:
+def _require_same_instance(arguments: CallArguments, first_instance: object) -> None:
     """Raise UsageError if an identical method call in this step may have been made on a different instance."""
-    if first is given.owner:
+    if first_instance is arguments.instance:
         return
-    is_unsure = is_by_texts(given.stored.digests.get(OBJECT)) or texts_of(first) != texts_of(given.owner)
-    if is_unsure and (first == given.owner) is not True:
+    is_ambiguous = is_digest_tag(arguments.stored.digests.get(INSTANCE_KEY)) or get_identifying_attributes(
+        first_instance
+    ) != get_identifying_attributes(arguments.instance)
+    if is_ambiguous and (first_instance == arguments.instance) is not True:
         raise UsageError("another object has made an equal call in this step. Give each its own attribute `id`")
 
 
-def _level_of_caller() -> int:
+def _find_stacklevel() -> int:
     """Return the `stacklevel` of the first frame outside this package."""
     frame = sys._getframe(1)
     level = 1
@@ -115,15 +127,19 @@ def _level_of_caller() -> int:
     return level
 
 
-def _by_key(
-    fence: FenceInterface, given: Given, key_of: OfArguments, site: CallSite | None, call: ModelCall | None
+def _identify_by_key(
+    fence: FenceInterface,
+    arguments: CallArguments,
+    key_function: ArgumentsCallback,
+    site: CallSite | None,
+    call: ModelCall | None,
 ) -> Key:
-    earlier_names = [fence.in_log(name) for name in given.tool.was]
-    ids, legacy_ids = _ids_by_format(given, key_of, earlier_names, call)
+    former_names = [fence.in_log(name) for name in arguments.tool.was]
+    ids, legacy_ids = _derive_key_ids(arguments, key_function, former_names, call)
     step = ""
     if site is not None and call is None:
         with suppress(UsageError):
-            slots = site.step.slots(fence)
+            slots = site.step.get_slots(fence)
             slots.keyed_call_count += 1
             step = slots.name
     return Key(
@@ -132,76 +148,78 @@ def _by_key(
         step=step,
         legacy=legacy_ids,
         is_legacy=is_older_than_0_4_0,
-        differences=Comparison(given, earlier_names, fence.lacks_tool).differing_parameters,
+        differences=CallMatcher(arguments, former_names, fence.lacks_tool).find_differing_parameters,
         refuses_conflicts=call is not None,
     )
 
 
-def warn_of_conflict(tool: str, conflict: KeyConflict) -> None:
+def warn_key_conflict(tool: str, conflict: KeyConflict) -> None:
     """Warn that the caller gets the outcome of an earlier call with the same key but different arguments."""
     conflict.log_warning(tool)
     text = f"{tool}: {conflict} The earlier call is {conflict.call_id}"
-    warnings.warn(text, KeyConflictWarning, stacklevel=_level_of_caller())
+    warnings.warn(text, KeyConflictWarning, stacklevel=_find_stacklevel())
 
 
-def ids_of_key(given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None) -> list[str]:
+def list_key_call_ids(
+    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], call: ModelCall | None
+) -> list[str]:
     """Return a keyed call's call_id, followed by its ids under older versions of the tool or of epochfence.
 
     Raises UsageError if the arguments yield no key.
     """
-    ids, legacy_ids = _ids_by_format(given, key_of, earlier_names, call)
+    ids, legacy_ids = _derive_key_ids(arguments, key_function, former_names, call)
     return ids + legacy_ids
 
 
-def _ids_by_format(
-    given: Given, key_of: OfArguments, earlier_names: list[str], call: ModelCall | None
+def _derive_key_ids(
+    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], call: ModelCall | None
 ) -> tuple[list[str], list[str]]:
     """Return (ids in the current format, ids used only before 0.4.0)."""
-    hidden = given.hidden_texts
-    keys = _keys(given, key_of, call)
+    secrets = arguments.hidden_texts
+    keys = _compute_keys(arguments, key_function, call)
     ids = []
     legacy_ids = []
-    for name in (given.name, *earlier_names):
-        text = key_text(keys[0], name, hidden)
-        texts = [text, *earlier_key_texts(keys[0], name, hidden, _optional_names(given, keys[0]))]
+    for name in (arguments.name_in_log, *former_names):
+        text = format_key(keys[0], name, secrets)
+        texts = [text, *list_former_key_texts(keys[0], name, secrets, _list_defaulted_parameters(arguments, keys[0]))]
         if call is not None and call.was_unconverted:
             with suppress(Exception):  # the key's function may need the converted values
-                sent = Values({**given.values, **(call.arguments or {})}, given.owner)
-                texts.append(key_text(key_of(sent), name, hidden))
-        ids += [call_ids.for_business_key(name, each) for each in texts]
-        legacy = legacy_key_texts(given, keys, name, text)
-        legacy_ids += [call_ids.for_business_key(name, each) for each in legacy if each not in texts]
+                raw_values = CallbackArguments({**arguments.values, **(call.arguments or {})}, arguments.instance)
+                texts.append(format_key(key_function(raw_values), name, secrets))
+        ids += [call_ids.for_business_key(name, variant) for variant in texts]
+        legacy_texts = legacy_key_texts(arguments, keys, name, text)
+        legacy_ids += [call_ids.for_business_key(name, variant) for variant in legacy_texts if variant not in texts]
     return list(dict.fromkeys(ids)), list(dict.fromkeys(legacy_ids))
 
 
-def _keys(given: Given, key_of: OfArguments, call: ModelCall | None) -> list[Any]:
+def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, call: ModelCall | None) -> list[Any]:
     """Return the current key, then the keys for the argument layouts that older releases passed to `key_function`.
 
     Raises NoKeyError if none yields a key.
     """
-    views: list[dict[str, Any]] = [given.values]
-    if given.tool.parameters.keywords is not None:
-        views.append(Values(given.tool.with_defaults(given.arguments), given.owner))
+    layouts: list[dict[str, Any]] = [arguments.values]
+    if arguments.tool.parameters.kwargs_name is not None:
+        layouts.append(CallbackArguments(arguments.tool.with_defaults(arguments.passed), arguments.instance))
     if call is not None and call.arguments is not None:
-        views.append(dict(call.arguments))
+        layouts.append(dict(call.arguments))
     keys = []
     cause = None
-    for values in views:
+    for values in layouts:
         try:
-            key = key_of(values)
+            key = key_function(values)
         except Exception as error:  # noqa: BLE001 - a model's arguments may break the user's function
             cause = cause or error
             continue
         if key is not None and not (isinstance(key, str) and not key):
             keys.append(key)
     if not keys:
-        why = "it gave None or an empty text" if cause is None else f"it raised {type(cause).__name__}"
-        raise NoKeyError(f"{given.tool.name}: its key= cannot make a key from these arguments: {why}") from cause
+        reason = "it gave None or an empty text" if cause is None else f"it raised {type(cause).__name__}"
+        raise NoKeyError(f"{arguments.tool.name}: its key= cannot make a key from these arguments: {reason}") from cause
     return keys
 
 
-def _optional_names(given: Given, key: Any) -> list[str]:
+def _list_defaulted_parameters(arguments: CallArguments, key: Any) -> list[str]:
     """Return the parameters that have their default value, if the key is the entire argument dict."""
-    if key is not given.values:
+    if key is not arguments.values:
         return []
-    return [name for name, default in given.tool.defaults.items() if (given.values[name] == default) is True]
+    return [name for name, default in arguments.tool.defaults.items() if (arguments.values[name] == default) is True]

@@ -24,12 +24,12 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
-from epochfence.agents.identity.method_objects import id_in, is_by_texts
-from epochfence.agents.values.arguments import Given, comparable, json_of
-from epochfence.agents.values.classes import find_class, short_name
-from epochfence.agents.values.differences import Difference, differences
-from epochfence.agents.values.serialization import BYTES, classes_by_place
-from epochfence.agents.values.stored_arguments import ASKED, OBJECT, UNLOGGED, StoredArguments
+from epochfence.agents.identity.method_objects import is_digest_tag, parse_instance_id
+from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments, to_json_value
+from epochfence.agents.values.classes import find_class, get_short_name
+from epochfence.agents.values.differences import Difference, iter_differences
+from epochfence.agents.values.serialization import BYTES, get_classes_by_path
+from epochfence.agents.values.stored_arguments import INSTANCE_KEY, MODEL_ARGUMENTS_KEY, UNLOGGED_KEY, StoredArguments
 from epochfence.agents.values.type_tags import has_enum
 from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.compat.agents.legacy_identities import is_equal_in_0_2_0
@@ -37,8 +37,8 @@ from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall
 
 _SCALARS = (Decimal, date, time, timedelta, UUID)
-_GAINS = {Difference.ADDED, Difference.ADDED_NONE, Difference.ADDED_DEFAULT}
-_KEEP_THE_MEANING = {Difference.ADDED_NONE, Difference.ADDED_DEFAULT, Difference.NUMBER_TYPE}
+_ADDITIONS = {Difference.ADDED, Difference.ADDED_NONE, Difference.ADDED_DEFAULT}
+_HARMLESS_DIFFERENCES = {Difference.ADDED_NONE, Difference.ADDED_DEFAULT, Difference.NUMBER_TYPE}
 
 
 class ToolChangedError(UsageError):
@@ -52,216 +52,240 @@ class ToolChangedError(UsageError):
         self.call_id = call_id
 
 
-class Likeness(Enum):
+class CallMatch(Enum):
     """How a logged call relates to the current one. The values of the ambiguous cases are error messages."""
 
     SAME = "same"
-    OTHER = "other"
+    DIFFERENT = "other"
     TOOL_CHANGED = "the arguments differ as they would after a change of the code. Use the code that made that call"
     TOOL_RENAMED = "this fence lacks the tool of that call. If the tool was renamed, add @fenced(was=…)"
-    OBJECT_UNKNOWN = "it was equal, on this object or on another. Give the objects an attribute `id`, or the tool a key"
+    INSTANCE_UNKNOWN = (
+        "it was equal, on this object or on another. Give the objects an attribute `id`, or the tool a key"
+    )
     NEWER_VERSION = "a newer version of epochfence has made that call. Leave the step to a replica of that version"
 
 
-class Comparison:
+class CallMatcher:
     """Compares logged calls with the current call.
 
     `former_names` are the tool's previous names in the log. `is_unknown_tool` returns whether a logged name belongs to
     this agent but matches none of its tools.
     """
 
-    def __init__(self, given: Given, earlier_names: Collection[str], is_lost_tool: Callable[[str], bool]) -> None:
-        self._by_name: dict[str, Given] = {given.name: given}
-        self._given = given
-        self._earlier_names = earlier_names
-        self._is_lost_tool = is_lost_tool
+    def __init__(
+        self, arguments: CallArguments, former_names: Collection[str], is_unknown_tool: Callable[[str], bool]
+    ) -> None:
+        self._arguments_by_tool: dict[str, CallArguments] = {arguments.name_in_log: arguments}
+        self._arguments = arguments
+        self._former_names = former_names
+        self._is_unknown_tool = is_unknown_tool
 
     def is_same(self, call: ToolCall) -> bool:
-        return self._likeness(call) is Likeness.SAME
+        return self._match(call) is CallMatch.SAME
 
-    def doubt_about(self, call: ToolCall) -> Exception | None:
+    def get_ambiguity_error(self, call: ToolCall) -> Exception | None:
         """Return the error to raise if the match is ambiguous, otherwise None."""
-        likeness = self._likeness(call)
-        if likeness in (Likeness.SAME, Likeness.OTHER):
+        verdict = self._match(call)
+        if verdict in (CallMatch.SAME, CallMatch.DIFFERENT):
             return None
-        said = f"{self._given.tool.name} was not called, and must not be tried again. An earlier try of this step made"
-        said += f" a call that may be this one ({call.call_id}): {likeness.value}"
-        if likeness is Likeness.OBJECT_UNKNOWN:
-            return UsageError(said)
-        return ToolChangedError(said, call.call_id)
+        message = (
+            f"{self._arguments.tool.name} was not called, and must not be tried again. An earlier try of this step made"
+        )
+        message += f" a call that may be this one ({call.call_id}): {verdict.value}"
+        if verdict is CallMatch.INSTANCE_UNKNOWN:
+            return UsageError(message)
+        return ToolChangedError(message, call.call_id)
 
-    def differing_parameters(self, call: ToolCall) -> list[str]:
+    def find_differing_parameters(self, call: ToolCall) -> list[str]:
         """Return the parameters whose values definitely differ from those of a logged call with the same key."""
-        given = self._under(call.tool)
-        theirs = StoredArguments.of(call.arguments)
-        likeness = likeness_of(given, call)
-        is_code_same = theirs.signature == given.stored.signature
-        if likeness is not Likeness.OTHER and not (is_code_same and likeness is Likeness.TOOL_CHANGED):
+        arguments = self._get_arguments_for(call.tool)
+        logged = StoredArguments.parse(call.arguments)
+        verdict = match_call(arguments, call)
+        is_code_same = logged.signature == arguments.stored.signature
+        if verdict is not CallMatch.DIFFERENT and not (is_code_same and verdict is CallMatch.TOOL_CHANGED):
             return []
-        return sorted(_differing_names(given, theirs, is_code_same))
+        return sorted(_iter_differing_names(arguments, logged, is_code_same))
 
-    def _likeness(self, call: ToolCall) -> Likeness:
-        if call.tool == self._given.name or call.tool in self._earlier_names:
-            return likeness_of(self._under(call.tool), call)
-        if self._is_lost_tool(call.tool) and _may_be_renamed(self._under(call.tool), call):
-            return Likeness.TOOL_RENAMED
-        return Likeness.OTHER
+    def _match(self, call: ToolCall) -> CallMatch:
+        if call.tool == self._arguments.name_in_log or call.tool in self._former_names:
+            return match_call(self._get_arguments_for(call.tool), call)
+        if self._is_unknown_tool(call.tool) and _may_be_renamed(self._get_arguments_for(call.tool), call):
+            return CallMatch.TOOL_RENAMED
+        return CallMatch.DIFFERENT
 
-    def _under(self, name: str) -> Given:
-        if name not in self._by_name:
-            self._by_name[name] = self._given.under_name(name)
-        return self._by_name[name]
+    def _get_arguments_for(self, name: str) -> CallArguments:
+        if name not in self._arguments_by_tool:
+            self._arguments_by_tool[name] = self._arguments.with_tool_name(name)
+        return self._arguments_by_tool[name]
 
 
-def _differing_names(given: Given, theirs: StoredArguments, is_code_same: bool) -> Iterator[str]:
-    ours = given.stored
-    for name in ours.given.keys() | theirs.given.keys():
-        found = _of_parameter(given, theirs, name, is_code_same)
-        if Difference.OTHER_VALUE not in found and not (is_code_same and found - _KEEP_THE_MEANING):
+def _iter_differing_names(arguments: CallArguments, logged: StoredArguments, is_code_same: bool) -> Iterator[str]:
+    current = arguments.stored
+    for name in current.explicit.keys() | logged.explicit.keys():
+        diffs = _diff_parameter(arguments, logged, name, is_code_same)
+        if Difference.VALUE_CHANGED not in diffs and not (is_code_same and diffs - _HARMLESS_DIFFERENCES):
             continue
-        our_form, their_form = ours.forms.get(name), theirs.forms.get(name)
-        if name == given.tool.parameters.keywords:
-            yield from find_differing_keys(our_form or {}, their_form or {})
-        elif not _are_one_value(given, name, our_form, their_form):
+        current_form, logged_form = current.json_values.get(name), logged.json_values.get(name)
+        if name == arguments.tool.parameters.kwargs_name:
+            yield from find_differing_keys(current_form or {}, logged_form or {})
+        elif not _are_equivalent(arguments, name, current_form, logged_form):
             yield name
-    if is_code_same and given.hidden_names and ours.digests.get(UNLOGGED) != theirs.digests.get(UNLOGGED):
-        yield " or ".join(given.hidden_names)  # they share one digest
+    if (
+        is_code_same
+        and arguments.hidden_names
+        and current.digests.get(UNLOGGED_KEY) != logged.digests.get(UNLOGGED_KEY)
+    ):
+        yield " or ".join(arguments.hidden_names)  # they share one digest
 
 
-def _are_one_value(given: Given, name: str, ours: Any, theirs: Any) -> bool:
+def _are_equivalent(arguments: CallArguments, name: str, current: Any, logged: Any) -> bool:
     """Return whether two JSON values differ only because one was not validated, like "7" and 7."""
-    if {type(ours), type(theirs)} == {int, str} and str(ours) == str(theirs):
+    if {type(current), type(logged)} == {int, str} and str(current) == str(logged):
         return True
-    form = given.tool.forms.get(name)
+    codec = arguments.tool.forms.get(name)
     # If the JSON is equal, the difference that the caller found is in the classes.
-    if form is None or ours == theirs:
+    if codec is None or current == logged:
         return False
-    return (form.rebuilt(ours, None) == form.rebuilt(theirs, None)) is True
+    return (codec.deserialize(current, None) == codec.deserialize(logged, None)) is True
 
 
-def _may_be_renamed(given: Given, call: ToolCall) -> bool:
+def _may_be_renamed(arguments: CallArguments, call: ToolCall) -> bool:
     """Return whether a call of an unknown tool has the same values, possibly under other parameter names."""
-    theirs = StoredArguments.of(call.arguments)
-    return _has_equal_values(given.stored, theirs) or likeness_of(given, call) is Likeness.SAME
+    logged = StoredArguments.parse(call.arguments)
+    return _has_equal_values(arguments.stored, logged) or match_call(arguments, call) is CallMatch.SAME
 
 
-def _has_equal_values(ours: StoredArguments, theirs: StoredArguments) -> bool:
+def _has_equal_values(current: StoredArguments, logged: StoredArguments) -> bool:
     """Compare the argument values, ignoring parameter names."""
-    return sorted(map(repr, theirs.given.values())) == sorted(map(repr, ours.given.values()))
+    return sorted(map(repr, logged.explicit.values())) == sorted(map(repr, current.explicit.values()))
 
 
-def likeness_of(given: Given, call: ToolCall) -> Likeness:
+def match_call(arguments: CallArguments, call: ToolCall) -> CallMatch:
     """Apply the module's rules to a logged call of the same tool."""
-    theirs = StoredArguments.of(call.arguments)
-    ours = given.stored
-    if theirs.is_of_a_newer_version:
-        return Likeness.NEWER_VERSION
-    if _is_equal(given, theirs) or _is_equal_as_sent(given, theirs) or is_equal_in_0_2_0(given, theirs, call):
-        return Likeness.SAME
-    is_code_same = theirs.signature == ours.signature
-    found = {*_of_values(given, theirs, is_code_same), *_of_secrets(ours, theirs, is_code_same)} - _KEEP_THE_MEANING
-    have_names_moved = not is_code_same and theirs.given != ours.given and _has_equal_values(ours, theirs)
-    if Difference.OTHER_VALUE in found and not have_names_moved:
-        return Likeness.OTHER
+    logged = StoredArguments.parse(call.arguments)
+    current = arguments.stored
+    if logged.has_newer_format:
+        return CallMatch.NEWER_VERSION
+    if (
+        _is_equal(arguments, logged)
+        or _has_equal_raw_arguments(arguments, logged)
+        or is_equal_in_0_2_0(arguments, logged, call)
+    ):
+        return CallMatch.SAME
+    is_code_same = logged.signature == current.signature
+    diffs = {
+        *_diff_arguments(arguments, logged, is_code_same),
+        *_diff_secrets(current, logged, is_code_same),
+    } - _HARMLESS_DIFFERENCES
+    may_be_renamed = not is_code_same and logged.explicit != current.explicit and _has_equal_values(current, logged)
+    if Difference.VALUE_CHANGED in diffs and not may_be_renamed:
+        return CallMatch.DIFFERENT
     # The arguments prove no difference. For a method, the instance may still differ.
-    marks = theirs.digests.get(OBJECT), ours.digests.get(OBJECT)
-    if marks[0] == marks[1]:
-        if found:
-            return Likeness.TOOL_CHANGED
-        return Likeness.SAME
-    if marks[0] is not None and any(map(is_by_texts, marks)):
-        return Likeness.OBJECT_UNKNOWN
-    if not is_code_same and id_in(marks[0]) == id_in(marks[1]):
-        return Likeness.TOOL_CHANGED  # the class of the object may have a new name
-    return Likeness.OTHER
+    instance_tags = logged.digests.get(INSTANCE_KEY), current.digests.get(INSTANCE_KEY)
+    if instance_tags[0] == instance_tags[1]:
+        if diffs:
+            return CallMatch.TOOL_CHANGED
+        return CallMatch.SAME
+    if instance_tags[0] is not None and any(map(is_digest_tag, instance_tags)):
+        return CallMatch.INSTANCE_UNKNOWN
+    if not is_code_same and parse_instance_id(instance_tags[0]) == parse_instance_id(instance_tags[1]):
+        return CallMatch.TOOL_CHANGED  # the class of the object may have a new name
+    return CallMatch.DIFFERENT
 
 
-def _is_equal(given: Given, theirs: StoredArguments) -> bool:
-    return comparable(given.tool, theirs) == given.what
+def _is_equal(arguments: CallArguments, logged: StoredArguments) -> bool:
+    return fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
 
 
-def _is_equal_as_sent(given: Given, theirs: StoredArguments) -> bool:
-    ours = given.stored
-    if given.asked is None or theirs.digests.get(UNLOGGED) != ours.digests.get(UNLOGGED):
+def _has_equal_raw_arguments(arguments: CallArguments, logged: StoredArguments) -> bool:
+    current = arguments.stored
+    if arguments.model_arguments is None or logged.digests.get(UNLOGGED_KEY) != current.digests.get(UNLOGGED_KEY):
         return False
-    if ASKED in ours.digests and theirs.digests.get(ASKED) == ours.digests[ASKED]:
+    if (
+        MODEL_ARGUMENTS_KEY in current.digests
+        and logged.digests.get(MODEL_ARGUMENTS_KEY) == current.digests[MODEL_ARGUMENTS_KEY]
+    ):
         return True
-    if theirs.sent:
-        return theirs.sent == given.sent_digest
-    return ASKED not in theirs.digests and theirs.given == given.sent_forms
+    if logged.model_digest:
+        return logged.model_digest == arguments.model_digest
+    return MODEL_ARGUMENTS_KEY not in logged.digests and logged.explicit == arguments.model_json
 
 
-def _of_secrets(ours: StoredArguments, theirs: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
-    if ours.digests.get(UNLOGGED) != theirs.digests.get(UNLOGGED):
-        yield Difference.OTHER_VALUE if is_code_same else Difference.OTHER_FORM  # a digest also covers the names
+def _diff_secrets(current: StoredArguments, logged: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
+    if current.digests.get(UNLOGGED_KEY) != logged.digests.get(UNLOGGED_KEY):
+        yield Difference.VALUE_CHANGED if is_code_same else Difference.TYPE_CHANGED  # a digest also covers the names
 
 
-def _of_values(given: Given, theirs: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
-    for name in given.stored.given.keys() | theirs.given.keys():
-        yield from _of_parameter(given, theirs, name, is_code_same)
+def _diff_arguments(arguments: CallArguments, logged: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
+    for name in arguments.stored.explicit.keys() | logged.explicit.keys():
+        yield from _diff_parameter(arguments, logged, name, is_code_same)
 
 
-def _of_parameter(given: Given, theirs: StoredArguments, name: str, is_code_same: bool) -> set[Difference]:
-    ours = given.stored
-    defaults = given.tool.defaults
-    is_our_default = name in defaults and (name not in ours.given or json_of(defaults[name]) == ours.given[name])
-    if name not in theirs.given and is_our_default:
+def _diff_parameter(
+    arguments: CallArguments, logged: StoredArguments, name: str, is_code_same: bool
+) -> set[Difference]:
+    current = arguments.stored
+    defaults = arguments.tool.defaults
+    uses_default = name in defaults and (
+        name not in current.explicit or to_json_value(defaults[name]) == current.explicit[name]
+    )
+    if name not in logged.explicit and uses_default:
         return set()
-    if name not in theirs.forms or name not in ours.forms:
-        return {Difference.OTHER_VALUE if is_code_same else Difference.ADDED}
-    found = _of_value(given, theirs, name, is_code_same)
-    if Difference.OTHER_VALUE in found and _is_converted(given, theirs.forms[name], name):
-        return {Difference.OTHER_FORM}
-    if Difference.OTHER_VALUE in found and name not in ours.given and not is_code_same:
+    if name not in logged.json_values or name not in current.json_values:
+        return {Difference.VALUE_CHANGED if is_code_same else Difference.ADDED}
+    diffs = _diff_value(arguments, logged, name, is_code_same)
+    if Difference.VALUE_CHANGED in diffs and _is_explained_by_validation(arguments, logged.json_values[name], name):
+        return {Difference.TYPE_CHANGED}
+    if Difference.VALUE_CHANGED in diffs and name not in current.explicit and not is_code_same:
         # A framework may have passed the old default explicitly.
-        return {Difference.OTHER_DEFAULT}
-    return found
+        return {Difference.DEFAULT_CHANGED}
+    return diffs
 
 
-def _of_value(given: Given, theirs: StoredArguments, name: str, is_code_same: bool) -> set[Difference]:
-    ours = given.stored
-    value: Any = given.tool.with_defaults(given.arguments)[name]
-    their_shape = theirs.shapes.get(name)
-    our_shape = ours.shapes.get(name)
-    if isinstance(their_shape, list) and isinstance(our_shape, list):
+def _diff_value(arguments: CallArguments, logged: StoredArguments, name: str, is_code_same: bool) -> set[Difference]:
+    current = arguments.stored
+    value: Any = arguments.tool.with_defaults(arguments.passed)[name]
+    logged_shape = logged.shapes.get(name)
+    current_shape = current.shapes.get(name)
+    if isinstance(logged_shape, list) and isinstance(current_shape, list):
         # Both shapes are exact: [shape, exact form, exact shape]. Their classes may not appear in the signature, so an
         # equal signature does not rule out an enum whose members got new values.
-        may_be_renumbered = has_enum(value) and theirs.kinds.get(name) == ours.kinds.get(name)
+        may_be_renumbered = has_enum(value) and logged.type_tags.get(name) == current.type_tags.get(name)
         is_unchanged = is_code_same and not may_be_renumbered
-        found = set(differences(their_shape[1], our_shape[1], value, is_code_same=is_unchanged))
-        found.update(_of_classes(classes_by_place(their_shape), classes_by_place(our_shape)))
-        has_same_types = their_shape[2] == our_shape[2] and not may_be_renumbered
+        diffs = set(iter_differences(logged_shape[1], current_shape[1], value, is_code_same=is_unchanged))
+        diffs.update(_diff_classes(get_classes_by_path(logged_shape), get_classes_by_path(current_shape)))
+        has_same_types = logged_shape[2] == current_shape[2] and not may_be_renumbered
     else:
-        found = set(differences(theirs.forms[name], ours.forms[name], value))
-        if isinstance(their_shape, list) or isinstance(our_shape, list):  # only one is of the annotated class
-            found.add(Difference.OTHER_FORM)
-        if is_code_same and given.asked is None and found and found <= _GAINS:
+        diffs = set(iter_differences(logged.json_values[name], current.json_values[name], value))
+        if isinstance(logged_shape, list) or isinstance(current_shape, list):  # only one is of the annotated class
+            diffs.add(Difference.TYPE_CHANGED)
+        if is_code_same and arguments.model_arguments is None and diffs and diffs <= _ADDITIONS:
             return {Difference.ADDED}
-        if is_code_same and found - {Difference.NUMBER_TYPE}:
-            return {Difference.OTHER_VALUE}
-        if found and (our_shape == BYTES) != (their_shape == BYTES):
+        if is_code_same and diffs - {Difference.NUMBER_TYPE}:
+            return {Difference.VALUE_CHANGED}
+        if diffs and (current_shape == BYTES) != (logged_shape == BYTES):
             # Bytes are logged as base64, so the strings are not comparable.
-            return {Difference.OTHER_FORM}
-        has_same_types = isinstance(value, _SCALARS) and theirs.kinds.get(name) == ours.kinds.get(name, "")
-    if has_same_types and found == {Difference.OTHER_FORM}:
-        return {Difference.OTHER_VALUE}
-    return found
+            return {Difference.TYPE_CHANGED}
+        has_same_types = isinstance(value, _SCALARS) and logged.type_tags.get(name) == current.type_tags.get(name, "")
+    if has_same_types and diffs == {Difference.TYPE_CHANGED}:
+        return {Difference.VALUE_CHANGED}
+    return diffs
 
 
-def _is_converted(given: Given, their_form: Any, name: str) -> bool:
+def _is_explained_by_validation(arguments: CallArguments, logged_form: Any, name: str) -> bool:
     """Return whether validating the logged value yields the current one. Scalar arguments are never validated."""
-    if not isinstance(their_form, dict | list):
+    if not isinstance(logged_form, dict | list):
         return False
-    value = given.tool.with_defaults(given.arguments)[name]
-    converted = given.tool.forms[name].converted(their_form)
-    if converted == their_form:
+    value = arguments.tool.with_defaults(arguments.passed)[name]
+    converted = arguments.tool.forms[name].normalize(logged_form)
+    if converted == logged_form:
         return False
-    return Difference.OTHER_VALUE not in differences(converted, given.stored.forms[name], value)
+    return Difference.VALUE_CHANGED not in iter_differences(converted, arguments.stored.json_values[name], value)
 
 
-def _of_classes(theirs: dict[str, str], ours: dict[str, str]) -> Iterator[Difference]:
-    for place in theirs.keys() & ours.keys():
-        if short_name(theirs[place]) != short_name(ours[place]):
-            their_class = find_class(theirs[place], {})
-            is_renamed = their_class is None or their_class is find_class(ours[place], {})
-            yield Difference.OTHER_FORM if is_renamed else Difference.OTHER_VALUE
+def _diff_classes(logged: dict[str, str], current: dict[str, str]) -> Iterator[Difference]:
+    for path in logged.keys() & current.keys():
+        if get_short_name(logged[path]) != get_short_name(current[path]):
+            logged_class = find_class(logged[path], {})
+            is_renamed = logged_class is None or logged_class is find_class(current[path], {})
+            yield Difference.TYPE_CHANGED if is_renamed else Difference.VALUE_CHANGED

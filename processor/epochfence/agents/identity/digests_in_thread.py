@@ -13,14 +13,14 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-from epochfence.agents.identity.call_identity import ids_of_key
-from epochfence.agents.identity.key_text import KNOWN_DIGESTS, Digests, slow_digest
+from epochfence.agents.identity.call_identity import list_key_call_ids
+from epochfence.agents.identity.key_text import PRECOMPUTED_DIGESTS, Digests, slow_digest
 from epochfence.agents.scope import call_sites
-from epochfence.agents.scope.awaiters import running_future
-from epochfence.agents.tool_options import NOT_SAID, FencedTool
-from epochfence.agents.values.arguments import Given
+from epochfence.agents.scope.awaiters import get_running_future
+from epochfence.agents.tool_options import UNSET, FencedTool
+from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.context_parameters import is_context
-from epochfence.agents.values.serialization import secrets_in
+from epochfence.agents.values.serialization import iter_secrets
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import UsageError
 from epochfence.system.threads import digest_threads
@@ -30,23 +30,25 @@ _ORDER_LOCKS: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = Wea
 
 
 @contextmanager
-def known_digests(digests: Digests) -> Iterator[None]:
+def use_digests(digests: Digests) -> Iterator[None]:
     """Within this block, `slow_digest` takes its results from `digests`."""
-    token = KNOWN_DIGESTS.set(digests)
+    token = PRECOMPUTED_DIGESTS.set(digests)
     try:
         yield
     finally:
-        KNOWN_DIGESTS.reset(token)
+        PRECOMPUTED_DIGESTS.reset(token)
 
 
-async def digests_in_thread(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
+async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
     has_secrets = _has_secrets(tool, arguments)
-    site = call_sites.current()
-    if (not has_secrets and tool.resource is None) or _must_start_at_once(site):
+    site = call_sites.get_current_site()
+    if (not has_secrets and tool.resource is None) or _must_start_immediately(site):
         return {}
     needed = _dry_run(tool, name_in_log, arguments, site) if has_secrets else {}
-    async with nullcontext() if tool.resource is None else _order_lock():
-        return {pair: await digest_threads.start(partial(slow_digest, *pair)) for pair in needed}
+    async with nullcontext() if tool.resource is None else _get_order_lock():
+        return {
+            text_and_salt: await digest_threads.start(partial(slow_digest, *text_and_salt)) for text_and_salt in needed
+        }
 
 
 def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
@@ -54,17 +56,17 @@ def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
         return True
     values = (value for name, value in arguments.items() if name != "self" and name not in tool.contexts)
     objects = (value for value in values if not isinstance(value, str | int) and not is_context(value))
-    return any(list(secrets_in(value)) for value in objects)
+    return any(list(iter_secrets(value)) for value in objects)
 
 
-def _must_start_at_once(site: call_sites.CallSite | None) -> bool:
+def _must_start_immediately(site: call_sites.CallSite | None) -> bool:
     """Return True in a task spawned from a transaction block, which could exit while the call awaits its digests."""
     if site is None or site.transaction is None:
         return False
-    return running_future() is not site.transaction.future_of_block
+    return get_running_future() is not site.transaction.future_of_block
 
 
-def _order_lock() -> asyncio.Lock:
+def _get_order_lock() -> asyncio.Lock:
     return _ORDER_LOCKS.setdefault(asyncio.get_running_loop(), asyncio.Lock())
 
 
@@ -72,14 +74,16 @@ def _dry_run(
     tool: FencedTool, name_in_log: str, arguments: dict[str, Any], site: call_sites.CallSite | None
 ) -> Digests:
     """Collect the (text, salt) pairs to hash as the keys of a defaultdict. The real call reports invalid arguments."""
-    call = site.asked[-1].call if site is not None and site.is_asked else None
+    call = site.model_calls[-1].call if site is not None and site.is_model_call else None
     if call is not None and (call.tool is None or call.tool.name != tool.name):
         call = None
     values = dict(arguments)
-    owner = values.pop("self", NOT_SAID)
+    instance = values.pop("self", UNSET)
     needed: Digests = defaultdict(str)
-    with known_digests(needed), suppress(NoBodyError, UsageError):
-        given = Given(tool, values, name_in_log, owner=owner, asked=None if call is None else call.arguments)
+    with use_digests(needed), suppress(NoBodyError, UsageError):
+        call_arguments = CallArguments(
+            tool, values, name_in_log, instance=instance, model_arguments=None if call is None else call.arguments
+        )
         if tool.key is not None:
-            ids_of_key(given, tool.key, [], call)
+            list_key_call_ids(call_arguments, tool.key, [], call)
     return needed

@@ -7,11 +7,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from epochfence.agents.tool_options import FencedTool, OfArguments
+from epochfence.agents.tool_options import ArgumentsCallback, FencedTool
 from epochfence.errors import UsageError
 from epochfence.system.annotations import signature_of
 
-KeyOption = str | tuple[str, ...] | OfArguments
+KeyOption = str | tuple[str, ...] | ArgumentsCallback
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class NamedKey:
         return values if self.is_tuple else values[0]
 
 
-def key_function(option: KeyOption | None) -> OfArguments | None:
+def to_key_function(option: KeyOption | None) -> ArgumentsCallback | None:
     if option is None or callable(option):
         return option
     names: tuple[Any, ...] = option if isinstance(option, tuple) else (option,)
@@ -35,28 +35,28 @@ def key_function(option: KeyOption | None) -> OfArguments | None:
     return NamedKey(names, is_tuple=isinstance(option, tuple))
 
 
-def check_against_parameters(tool: FencedTool) -> None:
+def validate_key_option(tool: FencedTool) -> None:
     """Raise UsageError if `key` names an unknown parameter.
 
     Also warn about `key=lambda order: ...` or the same in `resource`, which gets all arguments rather than `order`.
     """
     if isinstance(tool.key, NamedKey):
         for name in tool.key.names:
-            if not tool.parameters.takes(name):
-                known = ", ".join(tool.signature.parameters)
-                raise UsageError(f"key names {name!r}, and {tool.name} has no such parameter. It has: {known}")
+            if not tool.parameters.accepts(name):
+                available = ", ".join(tool.signature.parameters)
+                raise UsageError(f"key names {name!r}, and {tool.name} has no such parameter. It has: {available}")
     for option, function in (("key", tool.key), ("resource", tool.resource)):
-        name = _first_parameter(function)
+        name = _get_first_parameter(function)
         parameter = tool.signature.parameters.get(name)
         if parameter is not None and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            meant = f'"{name}"' if option == "key" else f'lambda args: args["{name}"]'
+            suggestion = f'"{name}"' if option == "key" else f'lambda args: args["{name}"]'
             tool.warn_once(
                 f"the function in {option}= gets a dict of all arguments, not the tool's parameter {name}",
-                what_to_do=f"write {option}={meant}. If you mean the dict, rename the function's parameter",
+                what_to_do=f"write {option}={suggestion}. If you mean the dict, rename the function's parameter",
             )
 
 
-def _first_parameter(function: OfArguments | None) -> str:
+def _get_first_parameter(function: ArgumentsCallback | None) -> str:
     if function is not None and not isinstance(function, NamedKey):
         with suppress(ValueError):  # some functions in C have no signature
             return next(iter(signature_of(function).parameters), "")

@@ -11,40 +11,40 @@ from hashlib import sha256
 from typing import Any
 from uuid import UUID
 
-_IDS = ("pk", "id", "uuid")
-_BY_ID = "id "
+_ID_ATTRIBUTES = ("pk", "id", "uuid")
+_ID_PREFIX = "id "
 _PRIVATE = re.compile(r"^_|password|secret|token|key", re.IGNORECASE)
-_NAMES_A_THING = re.compile(r"(^|_)(id|no|nr|number|index|code|account|tenant)$", re.IGNORECASE)
+_IDENTIFIER_NAME = re.compile(r"(^|_)(id|no|nr|number|index|code|account|tenant)$", re.IGNORECASE)
 
 
-def mark_of(owner: Any) -> str:
-    kind = type(owner).__qualname__
-    for name in _IDS:
+def make_instance_tag(instance: Any) -> str:
+    class_name = type(instance).__qualname__
+    for name in _ID_ATTRIBUTES:
         with suppress(Exception):  # a property may raise anything
-            value = getattr(owner, name)
+            value = getattr(instance, name)
             if isinstance(value, str | int | UUID):
-                return f"{_BY_ID}{kind} {value}"[:200]
-    return f"{kind} {sha256(json.dumps(texts_of(owner), sort_keys=True).encode()).hexdigest()[:16]}"
+                return f"{_ID_PREFIX}{class_name} {value}"[:200]
+    return f"{class_name} {sha256(json.dumps(get_identifying_attributes(instance), sort_keys=True).encode()).hexdigest()[:16]}"
 
 
-def is_by_texts(mark: str | None) -> bool:
+def is_digest_tag(tag: str | None) -> bool:
     """Return whether the tag is a digest. Attributes can change, so different digests may be the same instance."""
-    return mark is not None and not mark.startswith(_BY_ID)
+    return tag is not None and not tag.startswith(_ID_PREFIX)
 
 
-def id_in(mark: str | None) -> str | None:
-    if mark is None or is_by_texts(mark):
+def parse_instance_id(tag: str | None) -> str | None:
+    if tag is None or is_digest_tag(tag):
         return None
-    return mark.removeprefix(_BY_ID).partition(" ")[2]
+    return tag.removeprefix(_ID_PREFIX).partition(" ")[2]
 
 
-def texts_of(owner: Any) -> dict[str, str]:
+def get_identifying_attributes(instance: Any) -> dict[str, str]:
     """Return the public string attributes and id-like integers. Other numbers, such as balances, change too often."""
-    texts = {}
-    for name in (*getattr(owner, "__dict__", ()), *getattr(type(owner), "__slots__", ())):
+    attributes = {}
+    for name in (*getattr(instance, "__dict__", ()), *getattr(type(instance), "__slots__", ())):
         if _PRIVATE.search(name):
             continue
-        value = getattr(owner, name, None)
-        if isinstance(value, str | UUID) or (isinstance(value, int) and _NAMES_A_THING.search(name)):
-            texts[name] = str(value)
-    return texts
+        value = getattr(instance, name, None)
+        if isinstance(value, str | UUID) or (isinstance(value, int) and _IDENTIFIER_NAME.search(name)):
+            attributes[name] = str(value)
+    return attributes

@@ -23,31 +23,31 @@ from typing import Any, TypeAlias
 
 AnyFuture: TypeAlias = "Future[Any] | asyncio.Future[Any]"
 
-_LONGEST_TURN_S = 1.0
+_LOOP_ITERATION_TIMEOUT_S = 1.0
 
 
-def running_future() -> "AnyFuture | None":
+def get_running_future() -> "AnyFuture | None":
     """Return the current task or, in a pool thread, the future of its work item."""
     try:
         return asyncio.current_task()
     except RuntimeError:
-        return future_of_this_thread()
+        return get_thread_future()
 
 
-def future_of_this_thread() -> "AnyFuture | None":
+def get_thread_future() -> "AnyFuture | None":
     """Return the future of this thread's work item, or None outside a thread pool."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         future = None
         if frame.f_code.co_name == "run":
-            future = _future_in(frame)
+            future = _get_worker_future(frame)
         if isinstance(future, Future | asyncio.Future):
             return future
         frame = frame.f_back
     return None
 
 
-def _future_in(frame: FrameType) -> object:
+def _get_worker_future(frame: FrameType) -> object:
     module = frame.f_globals.get("__name__")
     if module == "concurrent.futures.thread":
         return getattr(frame.f_locals.get("self"), "future", None)
@@ -56,8 +56,8 @@ def _future_in(frame: FrameType) -> object:
     return None
 
 
-def is_forsaken(of_thread: AnyFuture) -> bool:
-    return any(future.cancelled() for future in (of_thread, *_direct_waiters(of_thread)))
+def is_waiter_cancelled(thread_future: AnyFuture) -> bool:
+    return any(future.cancelled() for future in (thread_future, *_iter_direct_waiters(thread_future)))
 
 
 def is_awaited_by(task: "asyncio.Task[Any]") -> bool:
@@ -66,74 +66,76 @@ def is_awaited_by(task: "asyncio.Task[Any]") -> bool:
     try:
         running = asyncio.current_task()
     except RuntimeError:
-        running = future_of_this_thread()
+        running = get_thread_future()
         if running is not None:
             # The thread can get here before the task has started awaiting it.
-            _wait_for_a_turn(task.get_loop())
-    return running is not None and task in _with_its_waiters(running)
+            _wait_for_loop_iteration(task.get_loop())
+    return running is not None and task in _collect_waiters(running)
 
 
-class Waits:
+class WaiterTracker:
     """Detects abandoned waits along the chain from `running` up to `block_future`. Callable from any thread."""
 
-    def __init__(self, running: AnyFuture, of_block: object) -> None:
+    def __init__(self, running: AnyFuture, block_future: object) -> None:
         self._running = running
-        self._of_block = of_block
-        self._most: dict[AnyFuture, int] = {}
+        self._block_future = block_future
+        self._peak_counts: dict[AnyFuture, int] = {}
 
-    def count(self) -> None:
+    def snapshot(self) -> None:
         """Update the peak waiter count of each future in the chain."""
-        for future in _with_its_waiters(self._running, without=self._of_block):
-            self._most[future] = max(self._most.get(future, 0), _number_of_waits(future))
+        for future in _collect_waiters(self._running, stop_at=self._block_future):
+            self._peak_counts[future] = max(self._peak_counts.get(future, 0), _count_waiters(future))
 
-    def has_one_ended(self) -> bool:
+    def has_lost_waiter(self) -> bool:
         """Return whether a pending future has fewer waiters than at its peak."""
-        return any(_number_of_waits(future) < most and not future.done() for future, most in self._most.copy().items())
+        return any(
+            _count_waiters(future) < peak and not future.done() for future, peak in self._peak_counts.copy().items()
+        )
 
 
-def _number_of_waits(future: AnyFuture) -> int:
+def _count_waiters(future: AnyFuture) -> int:
     if isinstance(future, Future):
-        in_result = getattr(getattr(future, "_condition", None), "_waiters", ())
-        return len(in_result) + len(getattr(future, "_waiters", ()))
+        blocked_threads = getattr(getattr(future, "_condition", None), "_waiters", ())
+        return len(blocked_threads) + len(getattr(future, "_waiters", ()))
     return len(getattr(future, "_callbacks", None) or ())
 
 
-def _with_its_waiters(future: AnyFuture, without: object = None) -> set[AnyFuture]:
+def _collect_waiters(future: AnyFuture, stop_at: object = None) -> set[AnyFuture]:
     """Return the future and its transitive waiters, excluding `stop_at` and anything beyond it."""
-    found = {future}
+    visited = {future}
     unvisited = [future]
     while unvisited:
-        new = {waiter for waiter in _direct_waiters(unvisited.pop()) if waiter is not without} - found
-        found |= new
+        new = {waiter for waiter in _iter_direct_waiters(unvisited.pop()) if waiter is not stop_at} - visited
+        visited |= new
         unvisited += new
-    return found
+    return visited
 
 
-def _wait_for_a_turn(loop: asyncio.AbstractEventLoop) -> None:
-    has_turned = threading.Event()
+def _wait_for_loop_iteration(loop: asyncio.AbstractEventLoop) -> None:
+    has_iterated = threading.Event()
     with suppress(RuntimeError):  # the loop is closed
-        loop.call_soon_threadsafe(has_turned.set)
-        has_turned.wait(_LONGEST_TURN_S)
+        loop.call_soon_threadsafe(has_iterated.set)
+        has_iterated.wait(_LOOP_ITERATION_TIMEOUT_S)
 
 
-def _direct_waiters(future: AnyFuture) -> Iterator[AnyFuture]:
+def _iter_direct_waiters(future: AnyFuture) -> Iterator[AnyFuture]:
     """Yield the futures and tasks that asyncio's done callbacks would notify."""
     if isinstance(future, Future):
         callbacks = list(getattr(future, "_done_callbacks", ()))
     else:
         callbacks = [callback for callback, _ in list(getattr(future, "_callbacks", None) or ())]
     for callback in callbacks:
-        for held in _held_by(callback):
-            if isinstance(held, Future | asyncio.Future):
-                yield held
+        for referent in _get_referents(callback):
+            if isinstance(referent, Future | asyncio.Future):
+                yield referent
 
 
-def _held_by(callback: Any) -> list[object]:
+def _get_referents(callback: Any) -> list[object]:
     if isinstance(callback, partial):  # from `wait_for`
         return list(callback.args)
     if inspect.isfunction(callback):  # from `gather`, `wait`, `shield`, `to_thread` and `run_coroutine_threadsafe`
         if str(callback.__module__).startswith("asyncio."):
-            return _closure_of(callback)
+            return _get_closure_values(callback)
         return []
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, asyncio.TaskGroup):
@@ -141,7 +143,7 @@ def _held_by(callback: Any) -> list[object]:
     return [owner]  # a task's wakeup method
 
 
-def _closure_of(function: FunctionType) -> list[object]:
+def _get_closure_values(function: FunctionType) -> list[object]:
     values = []
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # the variable has no value yet

@@ -24,7 +24,7 @@ from weakref import WeakSet
 from epochfence.agents.scope.awaiters import is_awaited_by
 from epochfence.errors import MisplacedError
 
-_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_GENERATOR_FLAGS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _CONTEXT_MANAGERS = ("contextlib.",)
 _INJECTORS = (
     "_pytest.",
@@ -37,40 +37,40 @@ _INJECTORS = (
 """Modules that run generators as fixtures or dependencies. Other modules in these packages also consume streams."""
 
 
-def _runner() -> object:
+def _get_task_or_thread() -> object:
     try:
         return asyncio.current_task() or threading.current_thread()
     except RuntimeError:
         return threading.current_thread()
 
 
-def stack_from(frame: FrameType | None) -> Iterator[FrameType]:
+def walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
 
 
-def _is_in(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
+def _is_in_modules(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
     """Check a frame's module. Generated code, such as Dishka's, has none and is attributed to its caller."""
-    names = (each.f_globals.get("__name__") for each in stack_from(frame))
+    names = (caller.f_globals.get("__name__") for caller in walk_stack(frame))
     module = next(filter(None, names), "")
     return f"{module}.".startswith(modules)
 
 
-def frame_of_block(caller: FrameType, name: str, *, covers_reader: bool | None = None) -> FrameType:
+def find_block_frame(caller: FrameType, name: str, *, covers_reader: bool | None = None) -> FrameType:
     """Return the frame that opened a block, looking through context managers and dependency injectors.
 
     Raises MisplacedError if a web framework opened it in a copy of the request's context, which is discarded before the
     handler runs.
     """
-    lenders = _CONTEXT_MANAGERS if covers_reader is False else _CONTEXT_MANAGERS + _INJECTORS
-    frame = _first_own_frame(caller, lenders)
-    if _is_in(frame, ("anyio.",)):
+    wrapper_modules = _CONTEXT_MANAGERS if covers_reader is False else _CONTEXT_MANAGERS + _INJECTORS
+    frame = _skip_wrapper_frames(caller, wrapper_modules)
+    if _is_in_modules(frame, ("anyio.",)):
         raise MisplacedError(
             f"{name} would not cover the request's calls, because a plain dependency runs in a thread with a context "
             "of its own. Make the dependency `async def`"
         )
-    if _is_in(frame, ("litestar._kwargs.",)) and not _is_in(frame.f_back, ("litestar.",)):
+    if _is_in_modules(frame, ("litestar._kwargs.",)) and not _is_in_modules(frame.f_back, ("litestar.",)):
         raise MisplacedError(
             f"{name} would not cover the request's calls, because Litestar resolves independent dependencies in "
             "separate tasks. Let this dependency take the handler's other dependencies as parameters"
@@ -78,11 +78,13 @@ def frame_of_block(caller: FrameType, name: str, *, covers_reader: bool | None =
     return frame
 
 
-def _first_own_frame(caller: FrameType, lenders: tuple[str, ...]) -> FrameType:
-    for frame in stack_from(caller):
-        is_lent = frame.f_code.co_flags & _GENERATOR and _is_in(frame.f_back, lenders)
+def _skip_wrapper_frames(caller: FrameType, wrapper_modules: tuple[str, ...]) -> FrameType:
+    for frame in walk_stack(caller):
+        is_wrapped_generator = frame.f_code.co_flags & _GENERATOR_FLAGS and _is_in_modules(
+            frame.f_back, wrapper_modules
+        )
         is_entering = frame.f_code.co_name in ("__enter__", "__aenter__")
-        if not is_lent and not is_entering and frame.f_globals.get("__name__") != "contextlib":
+        if not is_wrapped_generator and not is_entering and frame.f_globals.get("__name__") != "contextlib":
             return frame
     return caller
 
@@ -94,51 +96,55 @@ class Block:
     requested that explicitly.
     """
 
-    def __init__(self, frame: FrameType, *, holds_reader: bool, is_declared: bool = False) -> None:
-        self.generator = frame if frame.f_code.co_flags & _GENERATOR else None
-        self._holds_reader = holds_reader
+    def __init__(self, frame: FrameType, *, covers_consumer: bool, is_declared: bool = False) -> None:
+        self.generator = frame if frame.f_code.co_flags & _GENERATOR_FLAGS else None
+        self._covers_consumer = covers_consumer
         self.is_declared = is_declared
-        self.has_ended_well = False
-        self._opener: object = _runner()
+        self.is_committed = False
+        self._opener: object = _get_task_or_thread()
         self._has_ended = False
-        self._alive_at_the_end: WeakSet[asyncio.Task[object]] | None = None
+        self._tasks_at_exit: WeakSet[asyncio.Task[object]] | None = None
         """Set only if the block exited in a different context."""
 
-    def end(self, *, is_in_its_context: bool) -> None:
+    def end(self, *, is_same_context: bool) -> None:
         """Mark the block as exited. Tasks that it started may still be running."""
         self._has_ended = True
         self.generator = None
-        if is_in_its_context:
+        if is_same_context:
             return
-        runner = _runner()
-        self._alive_at_the_end = WeakSet(asyncio.all_tasks() if isinstance(runner, asyncio.Task) else ())
+        runner = _get_task_or_thread()
+        self._tasks_at_exit = WeakSet(asyncio.all_tasks() if isinstance(runner, asyncio.Task) else ())
 
-    def is_left(self) -> bool:
+    def is_caller_outside(self) -> bool:
         """Return whether the running code is outside the block, even though its context still holds the block."""
-        if not self._has_ended and (self.generator is None or self._holds_reader):
+        if not self._has_ended and (self.generator is None or self._covers_consumer):
             return False
-        runner = _runner()
+        runner = _get_task_or_thread()
         if runner is self._opener:
-            return self._has_ended or all(frame is not self.generator for frame in stack_from(sys._getframe()))
+            return self._has_ended or all(frame is not self.generator for frame in walk_stack(sys._getframe()))
         if not self._has_ended:
-            return self.is_at_a_yield() and self._works_for_the_opener()
-        if self._alive_at_the_end is None:
+            return self.is_suspended_at_yield() and self._is_awaited_by_opener()
+        if self._tasks_at_exit is None:
             return False
         # A task created after the exit merely inherited the stale context.
-        return runner not in self._alive_at_the_end or self._works_for_the_opener()
+        return runner not in self._tasks_at_exit or self._is_awaited_by_opener()
 
-    def has_outlived_its_task(self) -> bool:
+    def is_opener_done(self) -> bool:
         return isinstance(self._opener, asyncio.Task) and self._opener.done()
 
-    def _works_for_the_opener(self) -> bool:
+    def _is_awaited_by_opener(self) -> bool:
         return isinstance(self._opener, asyncio.Task) and is_awaited_by(self._opener)
 
-    def is_at_a_yield(self) -> bool:
+    def is_suspended_at_yield(self) -> bool:
         """Return whether the generator is paused at a `yield`, as opposed to running or paused at an `await`."""
         frame = self.generator
         if frame is None or frame.f_back is not None:
             return False
-        done = [step.opname for step in dis.get_instructions(frame.f_code) if step.offset <= frame.f_lasti]
-        if done[-1:] == ["RESUME"]:
-            done.pop()
-        return done[-1:] == ["YIELD_VALUE"] and done[-2:-1] != ["SEND"]  # an `await` is a SEND and a YIELD_VALUE
+        opnames = [
+            instruction.opname
+            for instruction in dis.get_instructions(frame.f_code)
+            if instruction.offset <= frame.f_lasti
+        ]
+        if opnames[-1:] == ["RESUME"]:
+            opnames.pop()
+        return opnames[-1:] == ["YIELD_VALUE"] and opnames[-2:-1] != ["SEND"]  # an `await` is a SEND and a YIELD_VALUE

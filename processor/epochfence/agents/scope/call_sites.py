@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.step_outcomes import TOOL_CALL
 from epochfence.agents.history.turns import Turn
-from epochfence.agents.scope.block_coverage import Block, frame_of_block, stack_from
+from epochfence.agents.scope.block_coverage import Block, find_block_frame, walk_stack
 from epochfence.agents.tool_options import FencedTool, FenceInterface
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
@@ -97,38 +97,38 @@ class ErrorAnswer:
     answer: Any
 
 
-def short(text: str) -> str:
+def short_hash(text: str) -> str:
     return sha256(text.encode()).hexdigest()[:16]
 
 
-class Step:
+class StepState:
     """Tracks the calls in one attempt of a block. `identity` returns the identity of the first call.
 
     With `deduplicate`, a second identical call gets the first one's result instead of running.
     """
 
-    def __init__(self, identity: Callable[[], CallIdentity], *, repeats: bool) -> None:
+    def __init__(self, identity: Callable[[], CallIdentity], *, deduplicate: bool) -> None:
         self._identity = identity
-        self.repeats = repeats
+        self.deduplicate = deduplicate
         self._slots: dict[FenceInterface, StepSlots] = {}
-        self._transactions: dict[str, int] = {}
+        self._transaction_counts: dict[str, int] = {}
         self.returned: set[str] = set()
         """Fingerprints of the calls that have returned a result."""
         self.owners: dict[str, object] = {}
         """The `self` of each method call, by fingerprint."""
 
-    def begin_again(self) -> None:
+    def reset_for_retry(self) -> None:
         """Restart the numbering, so that the next attempt's calls match those of earlier attempts."""
         self._slots.clear()
-        self._transactions.clear()
+        self._transaction_counts.clear()
 
-    def position_of_transaction(self, fence: FenceInterface, name: str) -> tuple[str, int]:
+    def next_transaction_position(self, fence: FenceInterface, name: str) -> tuple[str, int]:
         """Return (step name, index among the step's transactions with this name). With `deduplicate` the index is 0."""
-        earlier = self._transactions.get(name, 0)
-        self._transactions[name] = earlier + (not self.repeats)
-        return self.slots(fence).name, earlier
+        occurrence = self._transaction_counts.get(name, 0)
+        self._transaction_counts[name] = occurrence + (not self.deduplicate)
+        return self.get_slots(fence).name, occurrence
 
-    def slots(self, fence: FenceInterface) -> StepSlots:
+    def get_slots(self, fence: FenceInterface) -> StepSlots:
         """Return the step's slots for this fence. Raises UsageError if the step has no identity."""
         if fence not in self._slots:
             first = self._identity()
@@ -139,7 +139,7 @@ class Step:
                     return replace(first, ordinal=slot).call_id
                 return first_id
 
-            self._slots.setdefault(fence, StepSlots(slot_id, short(first_id), merges_duplicates=self.repeats))
+            self._slots.setdefault(fence, StepSlots(slot_id, short_hash(first_id), merges_duplicates=self.deduplicate))
         return self._slots[fence]
 
 
@@ -151,10 +151,10 @@ class EnclosedCall(Protocol):
     has_ended: bool
     not_done: NotDone | None
 
-    async def take_back(self) -> NotDone | None:
+    async def roll_back(self) -> NotDone | None:
         """Roll back a call whose result will not reach the model. Return the error to show instead."""
 
-    def take_back_blocking(self) -> NotDone | None:
+    def roll_back_blocking(self) -> NotDone | None:
         """Blocking version of `roll_back`."""
 
 
@@ -163,14 +163,14 @@ class RunningModelCall:
     """A model's tool call while its framework runs it."""
 
     call: ModelCall
-    inside: list[EnclosedCall] = field(default_factory=list)
-    fatal: FenceAwayError | SupersededError | None = None
+    fenced_calls: list[EnclosedCall] = field(default_factory=list)
+    fatal_error: FenceAwayError | SupersededError | None = None
     """An error that must end the run, even if a tool or a sub-agent has caught it."""
     has_failed: bool = False
     """The framework has failed the call, so its tool must no longer start."""
-    nested: set[str] = field(default_factory=set)
+    sub_agent_sites: set[str] = field(default_factory=set)
     """Site ids of its sub-agents' calls in this attempt, which cannot have been lost in a crash."""
-    requests: int = 0
+    request_count: int = 0
     """The number of fenced calls that were requested within it, at any depth."""
 
 
@@ -189,41 +189,41 @@ class CallSite(NamedTuple):
     """
 
     fence: FenceInterface
-    step: Step
+    step: StepState
     conversation: Callable[[], str | None]
-    asked: tuple[RunningModelCall, ...] = ()
-    is_asked: bool = False
-    outer: Run | None = None
-    outer_fence: FenceInterface | None = None
-    running: RunningCall | None = None
-    running_depth: int = 0
+    model_calls: tuple[RunningModelCall, ...] = ()
+    is_model_call: bool = False
+    parent_run: Run | None = None
+    parent_fence: FenceInterface | None = None
+    running_tool: RunningCall | None = None
+    tool_depth: int = 0
     salt: str = ""
     transaction: Transaction | None = None
     blocks: "tuple[OpenBlock, ...]" = ()
-    undone_if_cancelled: set[Callable[[], None]] | None = None
+    abort_callbacks: set[Callable[[], None]] | None = None
     tool_call_id: str | None = None
 
     @property
     def exclusive_run(self) -> ExclusiveRun | None:
         """The run that must still be current for a call to start. None in a fenced tool, which may always finish."""
-        if not self.asked or self.running_depth:
+        if not self.model_calls or self.tool_depth:
             return None
-        return self.asked[0].call.exclusive_run
+        return self.model_calls[0].call.exclusive_run
 
-    def note_for(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
+    def register_request(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
         """Count a new request, and return the ledger metadata used to match it to a chat history."""
-        for asked in self.asked:
-            asked.requests += 1
-        if self.asked:
-            note = {"path": self.path, "direct": is_direct, "inside": self.running_depth}
-            find_turn = self.asked[0].call.turn
+        for model_call in self.model_calls:
+            model_call.request_count += 1
+        if self.model_calls:
+            metadata = {"path": self.path, "direct": is_direct, "inside": self.tool_depth}
+            find_turn = self.model_calls[0].call.turn
             turn = None if find_turn is None else find_turn()
-            return note if turn is None else note | turn.to_fields(self.conversation() or "")
-        if self.tool_call_id is not None and self.running is None:
+            return metadata if turn is None else metadata | turn.to_fields(self.conversation() or "")
+        if self.tool_call_id is not None and self.running_tool is None:
             return {TOOL_CALL: [self.tool_call_id, tool]}
         return {}
 
-    def salted(self, identity: CallIdentity) -> CallIdentity:
+    def apply_salt(self, identity: CallIdentity) -> CallIdentity:
         if self.salt:
             return replace(identity, step=f"{identity.step} {self.salt}")
         return identity
@@ -232,15 +232,15 @@ class CallSite(NamedTuple):
     def path(self) -> list[list[str]]:
         """One [site id, tool_call_id, tool name] per enclosing model call. The site id is a hash of its identity."""
         path = []
-        for asked in self.asked:
-            name = ""
+        for model_call in self.model_calls:
+            site_id = ""
             with suppress(UsageError):
-                name = short(asked.call.identity().call_id)
-            path.append([name, asked.call.tool_call_id, asked.call.name])
+                site_id = short_hash(model_call.call.identity().call_id)
+            path.append([site_id, model_call.call.tool_call_id, model_call.call.name])
         return path
 
 
-CURRENT: ContextVar[CallSite | None] = ContextVar("epochfence_place", default=None)
+CURRENT_SITE: ContextVar[CallSite | None] = ContextVar("epochfence_place", default=None)
 
 IS_IN_UNDO: ContextVar[bool] = ContextVar("epochfence_undo", default=False)
 
@@ -253,76 +253,76 @@ class _EnteredSite:
         self._site = site
 
     def __enter__(self) -> None:
-        self._token = CURRENT.set(self._site)
+        self._token = CURRENT_SITE.set(self._site)
 
     def __exit__(self, *_: object) -> None:
-        CURRENT.reset(self._token)
+        CURRENT_SITE.reset(self._token)
 
 
-def at(site: CallSite) -> AbstractContextManager[None]:
+def enter_site(site: CallSite) -> AbstractContextManager[None]:
     return _EnteredSite(site)
 
 
 class OpenBlock:
     """Makes a step or transaction the current site from construction until `close`."""
 
-    def __init__(self, site: CallSite, around: CallSite | None, block: Block) -> None:
+    def __init__(self, site: CallSite, parent_site: CallSite | None, block: Block) -> None:
         self.block = block
-        self.around = around
+        self.parent_site = parent_site
         self.site: CallSite | None = site._replace(blocks=(*site.blocks, self))
-        self._token = CURRENT.set(self.site)
+        self._token = CURRENT_SITE.set(self.site)
         if self.block.generator is not None:
-            _IN_GENERATORS.append(self)
+            _GENERATOR_BLOCKS.append(self)
 
     def close(self) -> None:
         """Close the block, possibly from a different context than the one that opened it."""
-        innermost = CURRENT.get()
+        innermost = CURRENT_SITE.get()
         # A generator may close its block while its consumer is in another block, whose site must not be reset.
-        is_in_its_context = self.block.generator is None or (innermost is not None and self in innermost.blocks)
-        if is_in_its_context:
+        is_same_context = self.block.generator is None or (innermost is not None and self in innermost.blocks)
+        if is_same_context:
             try:
-                CURRENT.reset(self._token)
+                CURRENT_SITE.reset(self._token)
             except ValueError:
-                is_in_its_context = False
+                is_same_context = False
         if self.block.generator is not None:
-            _IN_GENERATORS.remove(self)
-        self.block.end(is_in_its_context=is_in_its_context)
+            _GENERATOR_BLOCKS.remove(self)
+        self.block.end(is_same_context=is_same_context)
         # Break the reference cycle.
         self.site = None
 
 
-_IN_GENERATORS: list[OpenBlock] = []
+_GENERATOR_BLOCKS: list[OpenBlock] = []
 
 
-def current() -> CallSite | None:
+def get_current_site() -> CallSite | None:
     """Return the innermost site, skipping blocks that the context still holds but the running code has left."""
-    site = CURRENT.get()
-    if _IN_GENERATORS:
-        site = _of_running_generator(site)
-    for opened in () if site is None else site.blocks:
-        if opened.block.is_left():
-            return opened.around
+    site = CURRENT_SITE.get()
+    if _GENERATOR_BLOCKS:
+        site = _find_generator_site(site)
+    for open_block in () if site is None else site.blocks:
+        if open_block.block.is_caller_outside():
+            return open_block.parent_site
     return site
 
 
-def _of_running_generator(site: CallSite | None) -> CallSite | None:
+def _find_generator_site(site: CallSite | None) -> CallSite | None:
     """Find a generator's block via the call stack, since a streaming response may resume it in another context."""
-    newest_first = _IN_GENERATORS[::-1]
-    for frame in stack_from(sys._getframe()):
-        for opened in newest_first:
-            if opened.block.generator is frame:
-                if site is not None and opened in site.blocks:
+    newest_first = _GENERATOR_BLOCKS[::-1]
+    for frame in walk_stack(sys._getframe()):
+        for open_block in newest_first:
+            if open_block.block.generator is frame:
+                if site is not None and open_block in site.blocks:
                     return site
-                return opened.site
+                return open_block.site
     return site
 
 
-def around_new_block() -> CallSite | None:
+def get_parent_site() -> CallSite | None:
     """Return the parent site for a new block, skipping a committed transaction that this task has outlived."""
-    site = current()
-    for opened in () if site is None else site.blocks:
-        if opened.block.has_ended_well:
-            return opened.around
+    site = get_current_site()
+    for open_block in () if site is None else site.blocks:
+        if open_block.block.is_committed:
+            return open_block.parent_site
     return site
 
 
@@ -347,76 +347,82 @@ def carry(function: Function) -> Function:
         assert len(shipped) == 2
     """
     must_be_function(function, "the argument of carry")
-    found = current()
-    if found is None:
+    current_site = get_current_site()
+    if current_site is None:
         raise UsageError("carry() was called outside of any step, transaction or fenced tool, and has nothing to carry")
-    site = found._replace(blocks=())
+    site = current_site._replace(blocks=())
 
     @wraps(function)
-    async def awaited(*args: Any, **named: Any) -> Any:
-        with at(site):
-            return await function(*args, **named)
+    async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
+        with enter_site(site):
+            return await function(*args, **kwargs)
 
     @wraps(function)
-    def plain(*args: Any, **named: Any) -> Any:
-        with at(site):
-            return function(*args, **named)
+    def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
+        with enter_site(site):
+            return function(*args, **kwargs)
 
-    return cast(Function, awaited if inspect.iscoroutinefunction(function) else plain)
+    return cast(Function, async_wrapper if inspect.iscoroutinefunction(function) else sync_wrapper)
 
 
-def found_for(fence: FenceInterface) -> AbstractContextManager[None]:
+def enter_fallback_site(fence: FenceInterface) -> AbstractContextManager[None]:
     """If there is no current site, enter the first one that SITE_FINDERS supply."""
-    found = None
-    if not current():
-        found = next(filter(None, (find(fence) for find in SITE_FINDERS)), None)
-    if found is None:
+    site = None
+    if not get_current_site():
+        site = next(filter(None, (find(fence) for find in SITE_FINDERS)), None)
+    if site is None:
         return nullcontext()
-    return at(found)
+    return enter_site(site)
 
 
-def _within(
-    around: CallSite | None, fence: FenceInterface, step: Step, conversation: Callable[[], str | None], **changed: Any
+def _derive_site(
+    parent_site: CallSite | None,
+    fence: FenceInterface,
+    step: StepState,
+    conversation: Callable[[], str | None],
+    **overrides: Any,
 ) -> CallSite:
-    if around is None:
-        return CallSite(fence, step, conversation, **changed)
-    changed.setdefault("is_asked", False)
-    return around._replace(fence=fence, step=step, conversation=conversation, **changed)
+    if parent_site is None:
+        return CallSite(fence, step, conversation, **overrides)
+    overrides.setdefault("is_asked", False)
+    return parent_site._replace(fence=fence, step=step, conversation=conversation, **overrides)
 
 
 @contextmanager
-def in_step(
-    fence: FenceInterface, identity: CallIdentity, *, repeats: bool, undo_if_cancelled: bool = False
+def enter_step(
+    fence: FenceInterface, identity: CallIdentity, *, deduplicate: bool, undo_if_cancelled: bool = False
 ) -> Iterator[None]:
     """Implement `fence.step`."""
-    around = around_new_block()
-    first = identity if around is None else around.salted(identity)
-    site = _within(
-        around,
+    parent_site = get_parent_site()
+    first = identity if parent_site is None else parent_site.apply_salt(identity)
+    site = _derive_site(
+        parent_site,
         fence,
-        Step(lambda: first, repeats=repeats),
+        StepState(lambda: first, deduplicate=deduplicate),
         lambda: identity.scope,
         tool_call_id=str(identity.tool_call_id),
     )
-    open_calls: set[Callable[[], None]] = set()
+    abort_callbacks: set[Callable[[], None]] = set()
     if undo_if_cancelled:
-        site = site._replace(undone_if_cancelled=open_calls)
-    opened = OpenBlock(site, around, Block(frame_of_block(sys._getframe(), "the step"), holds_reader=True))
+        site = site._replace(abort_callbacks=abort_callbacks)
+    open_block = OpenBlock(
+        site, parent_site, Block(find_block_frame(sys._getframe(), "the step"), covers_consumer=True)
+    )
     try:
         yield
     except (CancelledError, KeyboardInterrupt):
         # The cancellation does not reach calls in other tasks and threads, so abort them here.
-        for give_up in list(open_calls):
-            give_up()
+        for abort in list(abort_callbacks):
+            abort()
         raise
     finally:
-        opened.close()
+        open_block.close()
 
 
-def of_model_call(fence: FenceInterface, call: ModelCall) -> CallSite:
+def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
     """Create the site for a model's tool call. Sub-agents inherit the outermost call's conversation."""
-    around = around_new_block()
-    outside = () if around is None else around.asked
+    parent_site = get_parent_site()
+    parent_calls = () if parent_site is None else parent_site.model_calls
 
     def conversation() -> str | None:
         with suppress(UsageError):
@@ -425,64 +431,78 @@ def of_model_call(fence: FenceInterface, call: ModelCall) -> CallSite:
             return call.conversation()
         return None
 
-    def beside() -> CallIdentity:
-        identity = call.identity() if around is None else around.salted(call.identity())
+    def nested_identity() -> CallIdentity:
+        identity = call.identity() if parent_site is None else parent_site.apply_salt(call.identity())
         return CallIdentity(identity.call_id, "beside", "inside")
 
-    inherited = around.conversation if around is not None and outside else conversation
-    step = Step(beside, repeats=False)
-    site = _within(around, fence, step, inherited, asked=(*outside, RunningModelCall(call)), is_asked=True, blocks=())
-    if outside:
-        outside[-1].nested.add(site.path[-1][0])
+    get_conversation = parent_site.conversation if parent_site is not None and parent_calls else conversation
+    step = StepState(nested_identity, deduplicate=False)
+    site = _derive_site(
+        parent_site,
+        fence,
+        step,
+        get_conversation,
+        model_calls=(*parent_calls, RunningModelCall(call)),
+        is_model_call=True,
+        blocks=(),
+    )
+    if parent_calls:
+        parent_calls[-1].sub_agent_sites.add(site.path[-1][0])
     return site
 
 
-def of_tool(
-    fence: FenceInterface, call: RunningCall, name: str, around: CallSite | None, *, is_new_run: bool
+def create_tool_site(
+    fence: FenceInterface, call: RunningCall, name: str, parent_site: CallSite | None, *, is_rerun: bool
 ) -> CallSite:
     """Create the site for a fenced tool's body. `is_rerun`: an earlier run made the same nested calls."""
     conversation = None
-    if around is not None:
-        conversation = around.conversation()
-    site = _of_outer_call(fence, call.run, name, conversation, around, is_new_run=is_new_run)
-    return site._replace(running=call, running_depth=len(site.asked), transaction=None, blocks=())
+    if parent_site is not None:
+        conversation = parent_site.conversation()
+    site = _create_nested_site(fence, call.run, name, conversation, parent_site, is_rerun=is_rerun)
+    return site._replace(running_tool=call, tool_depth=len(site.model_calls), transaction=None, blocks=())
 
 
-def of_transaction(fence: FenceInterface, transaction: Transaction, around: CallSite | None) -> CallSite:
+def create_transaction_site(fence: FenceInterface, transaction: Transaction, parent_site: CallSite | None) -> CallSite:
     run = transaction.outer
     assert run is not None
-    conversation = (None if around is None else around.conversation()) or transaction.name
-    site = _of_outer_call(fence, run, "transaction", conversation, around, is_new_run=transaction.number > 0)
+    conversation = (None if parent_site is None else parent_site.conversation()) or transaction.name
+    site = _create_nested_site(fence, run, "transaction", conversation, parent_site, is_rerun=transaction.number > 0)
     return site._replace(transaction=transaction)
 
 
-def _of_outer_call(
-    fence: FenceInterface, run: Run, name: str, conversation: str | None, around: CallSite | None, *, is_new_run: bool
+def _create_nested_site(
+    fence: FenceInterface,
+    run: Run,
+    name: str,
+    conversation: str | None,
+    parent_site: CallSite | None,
+    *,
+    is_rerun: bool,
 ) -> CallSite:
-    step = Step(lambda: CallIdentity(run.lineage.call_id, name, "inside"), repeats=False)
-    site = _within(around, fence, step, lambda: conversation, outer=run, outer_fence=fence)
-    if is_new_run:
-        return site._replace(salt=short(str(run.lineage)))
+    step = StepState(lambda: CallIdentity(run.lineage.call_id, name, "inside"), deduplicate=False)
+    site = _derive_site(parent_site, fence, step, lambda: conversation, parent_run=run, parent_fence=fence)
+    if is_rerun:
+        return site._replace(salt=short_hash(str(run.lineage)))
     return site
 
 
-def note_fatal(error: FenceAwayError | SupersededError) -> None:
+def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
     """Make every enclosing model call fail with this error, even if a sub-agent swallows it."""
-    site = current()
-    for asked in () if site is None else site.asked:
-        asked.fatal = asked.fatal or error
+    site = get_current_site()
+    for model_call in () if site is None else site.model_calls:
+        model_call.fatal_error = model_call.fatal_error or error
 
 
-def tools_around(fence: FenceInterface) -> list[str]:
+def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
     """Return the call_ids of this fence's enclosing tool calls, excluding transactions."""
-    site = current()
-    chain = [] if site is None or site.outer is None or site.outer_fence is not fence else site.outer.chain
+    site = get_current_site()
+    chain = [] if site is None or site.parent_run is None or site.parent_fence is not fence else site.parent_run.chain
     return [run.call_id for run in chain if parse_call_kind(run.call_id) != TRANSACTION]
 
 
 def current_conversation() -> str | None:
     """Return the conversation of the enclosing step, model tool call or transaction, or None."""
-    site = current()
+    site = get_current_site()
     if site is None:
         return None
     return site.conversation()
@@ -490,9 +510,9 @@ def current_conversation() -> str | None:
 
 def current_model_call() -> ModelCall | None:
     """Return the innermost enclosing model tool call, or None."""
-    site = current()
-    if site is not None and site.asked:
-        return site.asked[-1].call
+    site = get_current_site()
+    if site is not None and site.model_calls:
+        return site.model_calls[-1].call
     return None
 
 
@@ -501,7 +521,7 @@ def this_call() -> RunningCall:
 
     `this_call().heartbeat()` restarts the timeout, if the tool has a `max_timeout`.
     """
-    site = current()
-    if site is None or site.running is None:
+    site = get_current_site()
+    if site is None or site.running_tool is None:
         raise UsageError("this_call() is for the function of a fenced tool, while the fence runs it")
-    return site.running
+    return site.running_tool

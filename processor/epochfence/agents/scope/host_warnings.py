@@ -12,17 +12,17 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from epochfence.agents.event_loop_bridge import CoreHandle
+from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 
-_THREADS_OF_PYTHON = ("ThreadPoolExecutor", "asyncio_", "Thread-")
+_DEFAULT_THREAD_PREFIXES = ("ThreadPoolExecutor", "asyncio_", "Thread-")
 """Names of threads that inherit no context: those of pools, `run_in_executor` and `threading.Thread`."""
-_CARRY = (
+_CARRY_HINT = (
     "give a thread its function as epochfence.agents.carry(function), or open a fence.step around a call of its own"
 )
-STATE_THE_SCOPE = (
+COVERS_READER_HINT = (
     "write fence.transaction(…, covers_reader=True) if the generator is a dependency, or False if it is a stream"
 )
 
@@ -36,20 +36,20 @@ class UndeclaredScope:
     def __init__(self, call_id: str) -> None:
         self.call_id = call_id
         self.is_open = True
-        self.calls_of_reader: Counter[str] = Counter()
-        still_open = [scope for scope in _UNDECLARED.get() if scope.is_open]
-        _UNDECLARED.set((*still_open, self))
+        self.consumer_calls: Counter[str] = Counter()
+        still_open = [scope for scope in _UNDECLARED_SCOPES.get() if scope.is_open]
+        _UNDECLARED_SCOPES.set((*still_open, self))
 
 
-_UNDECLARED: ContextVar[tuple[UndeclaredScope, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
+_UNDECLARED_SCOPES: ContextVar[tuple[UndeclaredScope, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
 
 
-def warn_of_unknown_site(core: CoreHandle, tool: FencedTool, site: CallSite | None) -> None:
+def warn_if_scope_ambiguous(core: RuntimeBridge, tool: FencedTool, site: CallSite | None) -> None:
     """Warn once if a call may be attributed to the wrong transaction or parent tool."""
-    _warn_of_undeclared_scopes(tool, site)
+    _warn_if_called_by_consumer(tool, site)
     if site is not None:
         block = site.blocks[-1].block if site.blocks else None
-        if block is not None and not block.is_declared and block.is_at_a_yield():
+        if block is not None and not block.is_declared and block.is_suspended_at_yield():
             tool.warn_once(
                 "this tool is called while a generator waits within a step or a transaction. The call joins that block",
                 what_to_do="if the call is the reader's, open a fence.step in the reader, before it starts a task",
@@ -57,55 +57,55 @@ def warn_of_unknown_site(core: CoreHandle, tool: FencedTool, site: CallSite | No
         return
     if IS_IN_UNDO.get():
         return
-    open_transactions = list(core.calls_outside.values())
+    open_transactions = list(core.unscoped_calls.values())
     for calls_outside in open_transactions:
         calls_outside[tool.name] += 1
     if open_transactions:
         tool.warn_once(
-            "this tool is called outside of an open transaction, and is not undone with it", what_to_do=_CARRY
+            "this tool is called outside of an open transaction, and is not undone with it", what_to_do=_CARRY_HINT
         )
-    elif _may_work_for_a_tool(core, tool):
+    elif _may_be_tool_thread(core, tool):
         tool.warn_once(
             "a thread calls this tool while another tool runs. The call is not undone with that tool",
-            what_to_do=_CARRY,
+            what_to_do=_CARRY_HINT,
         )
 
 
-def _warn_of_undeclared_scopes(tool: FencedTool, site: CallSite | None) -> None:
-    for scope in _UNDECLARED.get():
-        outer_runs = () if site is None or site.outer is None else site.outer.chain
-        if scope.is_open and all(run.call_id != scope.call_id for run in outer_runs):
-            scope.calls_of_reader[tool.name] += 1
+def _warn_if_called_by_consumer(tool: FencedTool, site: CallSite | None) -> None:
+    for scope in _UNDECLARED_SCOPES.get():
+        parent_runs = () if site is None or site.parent_run is None else site.parent_run.chain
+        if scope.is_open and all(run.call_id != scope.call_id for run in parent_runs):
+            scope.consumer_calls[tool.name] += 1
             tool.warn_once(
                 "the reader of a generator calls this tool. The call is not undone with the generator's transaction",
-                what_to_do=STATE_THE_SCOPE,
+                what_to_do=COVERS_READER_HINT,
             )
 
 
-def _may_work_for_a_tool(core: CoreHandle, tool: FencedTool) -> bool:
+def _may_be_tool_thread(core: RuntimeBridge, tool: FencedTool) -> bool:
     """Guess whether another running tool started this thread without passing on its context."""
-    if not threading.current_thread().name.startswith(_THREADS_OF_PYTHON):
+    if not threading.current_thread().name.startswith(_DEFAULT_THREAD_PREFIXES):
         return False
-    runs = [run for run in list(core.calls.unfinished.runs.values()) if parse_call_kind(run.call_id) != TRANSACTION]
+    runs = [run for run in list(core.runtime.unfinished.runs.values()) if parse_call_kind(run.call_id) != TRANSACTION]
     return any(run.is_running and run.tool.name.rpartition("/")[2] != tool.name for run in runs)
 
 
 @contextmanager
-def closed_with_its_worker(close: Callable[[], None]) -> Iterator[None]:
+def close_on_celery_shutdown(close: Callable[[], None]) -> Iterator[None]:
     """Call `close` if Celery shuts down this pool process, which skips `atexit` handlers."""
     if "celery.signals" not in sys.modules:
         yield
         return
     shutdown = sys.modules["celery.signals"].worker_process_shutdown
 
-    def at_shutdown(**_: object) -> None:
+    def on_shutdown(**_: object) -> None:
         close()
 
-    shutdown.connect(at_shutdown, weak=False)
+    shutdown.connect(on_shutdown, weak=False)
     try:
         yield
     finally:
-        shutdown.disconnect(at_shutdown)
+        shutdown.disconnect(on_shutdown)
 
 
 def warn_if_never_closed(tool: FencedTool) -> None:

@@ -9,13 +9,13 @@ from weakref import WeakValueDictionary
 from epochfence.system.annotations import written_annotations
 
 NO_DEFAULT: Any = MISSING
-MADE_ANEW: Any = object()
+DYNAMIC_DEFAULT: Any = object()
 """Sentinel for a default factory that may return a different value each time."""
 
-_EMPTY = (list, dict, set, tuple, frozenset, str)
-_NAMES_OF_A_SCRIPT = ("__main__", "__mp_main__")
+_EMPTY_FACTORIES = (list, dict, set, tuple, frozenset, str)
+_MAIN_MODULE_NAMES = ("__main__", "__mp_main__")
 """`multiprocessing` imports the main script as `__mp_main__` in spawned processes."""
-_NAMED: "WeakValueDictionary[str, type]" = WeakValueDictionary()
+_CLASS_BY_NAME: "WeakValueDictionary[str, type]" = WeakValueDictionary()
 
 
 class ClassField(NamedTuple):
@@ -33,11 +33,11 @@ def is_secret(value: object) -> bool:
     return hasattr(type(value), "get_secret_value")
 
 
-def _is_model(kind: type) -> bool:
-    return issubclass(kind, getattr(sys.modules.get("pydantic.main"), "BaseModel", ()))  # slow to import
+def _is_model(cls: type) -> bool:
+    return issubclass(cls, getattr(sys.modules.get("pydantic.main"), "BaseModel", ()))  # slow to import
 
 
-def parts_of(value: Any) -> dict[str, Any] | None:
+def get_field_values(value: Any) -> dict[str, Any] | None:
     """Return the fields of a Pydantic model or dataclass instance, or None for any other value."""
     if _is_model(type(value)):
         return dict(value)
@@ -46,56 +46,56 @@ def parts_of(value: Any) -> dict[str, Any] | None:
     return None
 
 
-def names_in_tuple(value: Any) -> tuple[str, ...]:
+def get_tuple_fields(value: Any) -> tuple[str, ...]:
     """Return a NamedTuple's field names, or () for any other value."""
     if isinstance(value, tuple):
         return getattr(value, "_fields", ())
     return ()
 
 
-def fields_of(kind: type) -> dict[str, ClassField]:
+def get_class_fields(cls: type) -> dict[str, ClassField]:
     """Return the fields of a Pydantic model, dataclass, TypedDict or NamedTuple, or {} for any other class."""
-    if _is_model(kind):
-        declared = cast(Any, kind).model_fields
-        return {name: ClassField(field.annotation, _default_of_model(field)) for name, field in declared.items()}
-    if is_dataclass(kind):
-        hints = _hints_of(kind)
-        return {field.name: ClassField(hints.get(field.name), _default_of_dataclass(field)) for field in fields(kind)}
-    if issubclass(kind, dict | tuple):
-        defaults = getattr(kind, "_field_defaults", {})
-        return {name: ClassField(hint, defaults.get(name, NO_DEFAULT)) for name, hint in _hints_of(kind).items()}
+    if _is_model(cls):
+        declared = cast(Any, cls).model_fields
+        return {name: ClassField(field.annotation, _get_model_default(field)) for name, field in declared.items()}
+    if is_dataclass(cls):
+        hints = _get_hints(cls)
+        return {field.name: ClassField(hints.get(field.name), _get_dataclass_default(field)) for field in fields(cls)}
+    if issubclass(cls, dict | tuple):
+        defaults = getattr(cls, "_field_defaults", {})
+        return {name: ClassField(hint, defaults.get(name, NO_DEFAULT)) for name, hint in _get_hints(cls).items()}
     return {}
 
 
-def _hints_of(kind: type) -> dict[str, Any]:
+def _get_hints(cls: type) -> dict[str, Any]:
     try:
-        return get_type_hints(kind)
+        return get_type_hints(cls)
     except Exception:  # noqa: BLE001 - an annotation is any expression
-        return written_annotations(kind)
+        return written_annotations(cls)
 
 
-def _default_of_model(field: Any) -> Any:
+def _get_model_default(field: Any) -> Any:
     if field.default_factory is not None:
-        return _made_by(field.default_factory)
+        return _get_factory_default(field.default_factory)
     if field.is_required():
         return NO_DEFAULT
     return field.default
 
 
-def _default_of_dataclass(field: Any) -> Any:
+def _get_dataclass_default(field: Any) -> Any:
     if field.default_factory is MISSING:
         return field.default
-    return _made_by(field.default_factory)
+    return _get_factory_default(field.default_factory)
 
 
-def _made_by(factory: Any) -> Any:
-    if factory in _EMPTY:
+def _get_factory_default(factory: Any) -> Any:
+    if factory in _EMPTY_FACTORIES:
         return factory()
-    return MADE_ANEW
+    return DYNAMIC_DEFAULT
 
 
-def has_its_default(value: Any, name: str) -> bool:
-    field = fields_of(type(value)).get(name)
+def has_default_value(value: Any, name: str) -> bool:
+    field = get_class_fields(type(value)).get(name)
     if field is None or field.default is NO_DEFAULT:
         return False
     if _is_model(type(value)) and name not in value.model_fields_set:
@@ -103,45 +103,45 @@ def has_its_default(value: Any, name: str) -> bool:
     return (getattr(value, name) == field.default) is True
 
 
-def classes_in(annotation: Any) -> Iterator[type]:
+def iter_classes(annotation: Any) -> Iterator[type]:
     """Yield each class in an annotation once, following type arguments and field annotations."""
     seen: set[type] = set()
-    waiting = [annotation]
-    while waiting:
-        part = waiting.pop(0)
-        waiting += get_args(part)
+    pending = [annotation]
+    while pending:
+        part = pending.pop(0)
+        pending += get_args(part)
         if isinstance(part, type) and not get_args(part) and part not in seen:
             seen.add(part)
-            waiting += [field.annotation for field in fields_of(part).values()]
+            pending += [field.annotation for field in get_class_fields(part).values()]
             yield part
 
 
-def name_in_log(kind: type) -> str:
+def register_class(cls: type) -> str:
     """Return the `module:qualname` to log, and cache the class, since a local class cannot be found by name."""
-    name = f"{kind.__module__}:{kind.__qualname__}"
-    _NAMED[name] = kind
+    name = f"{cls.__module__}:{cls.__qualname__}"
+    _CLASS_BY_NAME[name] = cls
     return name
 
 
-def short_name(name: str) -> str:
+def get_short_name(name: str) -> str:
     """Return the bare class name from `module:qualname`."""
     return name.partition(":")[2].rpartition(".")[2]
 
 
-def find_class(name: str, near: Mapping[str, Any]) -> type | None:
+def find_class(name: str, namespace: Mapping[str, Any]) -> type | None:
     """Resolve a logged class name without importing anything. A class that has moved is looked up in `namespace`."""
     module, _, path = name.partition(":")
     modules: tuple[str, ...] = (module,)
-    if module in _NAMES_OF_A_SCRIPT:
-        modules = _NAMES_OF_A_SCRIPT
-    candidates = [_attribute_at(sys.modules.get(each), path) for each in modules]
+    if module in _MAIN_MODULE_NAMES:
+        modules = _MAIN_MODULE_NAMES
+    candidates = [_resolve_path(sys.modules.get(module_name), path) for module_name in modules]
     if "<locals>" in path:
-        candidates.append(_NAMED.get(name))
-    candidates += [near.get(short_name(name)), _NAMED.get(name)]
-    return next((kind for kind in candidates if isinstance(kind, type)), None)
+        candidates.append(_CLASS_BY_NAME.get(name))
+    candidates += [namespace.get(get_short_name(name)), _CLASS_BY_NAME.get(name)]
+    return next((cls for cls in candidates if isinstance(cls, type)), None)
 
 
-def _attribute_at(holder: Any, path: str) -> Any:
+def _resolve_path(target: Any, path: str) -> Any:
     for part in path.split("."):
-        holder = getattr(holder, "__dict__", {}).get(part)
-    return holder
+        target = getattr(target, "__dict__", {}).get(part)
+    return target

@@ -6,7 +6,7 @@ Classes are matched by name, so that no framework has to be imported.
 from collections.abc import Iterable
 from typing import Any, get_args, get_origin
 
-_CONTEXTS = {
+_CONTEXT_CLASSES_BY_PACKAGE = {
     "agents": {"RunContextWrapper"},
     "fastmcp": {"Context", "UserSession"},
     "google": {"ReadonlyContext", "ToolContext"},
@@ -18,18 +18,18 @@ _CONTEXTS = {
 }
 
 
-def _is_of_a_framework(kinds: Iterable[type]) -> bool:
-    return any(kind.__name__ in _CONTEXTS.get(kind.__module__.partition(".")[0], ()) for kind in kinds)
+def _has_context_class(classes: Iterable[type]) -> bool:
+    return any(cls.__name__ in _CONTEXT_CLASSES_BY_PACKAGE.get(cls.__module__.partition(".")[0], ()) for cls in classes)
 
 
 def is_context(value: object) -> bool:
     """Return whether an argument or parameter default is a framework's context object."""
-    return _is_of_a_framework(type(value).__mro__)
+    return _has_context_class(type(value).__mro__)
 
 
 def declares_context(annotation: Any) -> bool:
     """Return whether an annotation names a context class, including inside `Annotated` or a union."""
-    kind = get_origin(annotation) or annotation
-    if _is_of_a_framework(kind.__mro__ if isinstance(kind, type) else type(kind).__mro__):
+    cls = get_origin(annotation) or annotation
+    if _has_context_class(cls.__mro__ if isinstance(cls, type) else type(cls).__mro__):
         return True
     return any(map(declares_context, get_args(annotation)))

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from epochfence.agents.values.stored_errors import refusal_text
+from epochfence.agents.values.stored_errors import format_refusal
 from epochfence.calls.advice.rules import ErrorSummary
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.messages import is_withheld, message_of
@@ -23,7 +23,7 @@ def summarize_error(error: BaseException, mask: Callable[[str], str], *, logs_me
     # An exception group's own message only counts its errors.
     while isinstance(first, BaseExceptionGroup):
         first = first.exceptions[0]
-    message = refusal_text(first)
+    message = format_refusal(first)
     if not message and logs_messages and not is_withheld(error):
         message = message_of(first)
     if not message and (response := classify(first).response) is not None:

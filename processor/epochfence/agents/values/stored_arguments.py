@@ -24,71 +24,78 @@ from typing import Any
 from epochfence.agents.values.serialization import Shape, StoredValue
 from epochfence.calls.call_log import parse_json_object
 
-FORMAT = 4
-SHAPES = "@types"
-UNLOGGED = "@unlogged"
-OBJECT = "@object"
-ASKED = "@asked"
-_FORMAT = "@format"
-_SIGNATURE = "@signature"
-_DEFAULTS = "@defaults"
-_KINDS = "@kinds"
-_SENT = "@sent"
-_WITHOUT_NOTES = 3
+CURRENT_FORMAT = 4
+TYPES_KEY = "@types"
+UNLOGGED_KEY = "@unlogged"
+INSTANCE_KEY = "@object"
+MODEL_ARGUMENTS_KEY = "@asked"
+_FORMAT_KEY = "@format"
+_SIGNATURE_KEY = "@signature"
+_DEFAULTS_KEY = "@defaults"
+_TYPE_TAGS_KEY = "@kinds"
+_MODEL_DIGEST_KEY = "@sent"
+_LEGACY_FORMAT = 3
 
 
 @dataclass(slots=True)
 class StoredArguments:
     """Parsed arguments. `explicit` has the JSON values that the caller passed; `digests` is indexed by `@` key."""
 
-    given: dict[str, Any] = field(default_factory=dict)
+    explicit: dict[str, Any] = field(default_factory=dict)
     shapes: dict[str, Shape] = field(default_factory=dict)
-    kinds: dict[str, str] = field(default_factory=dict)
+    type_tags: dict[str, str] = field(default_factory=dict)
     defaults: dict[str, StoredValue | None] = field(default_factory=dict)
     digests: dict[str, str] = field(default_factory=dict)
     signature: str = ""
-    sent: str = ""
-    format: int = FORMAT
+    model_digest: str = ""
+    format: int = CURRENT_FORMAT
 
     @classmethod
-    def of(cls, body: bytes | None) -> "StoredArguments":
+    def parse(cls, body: bytes | None) -> "StoredArguments":
         logged = parse_json_object(body)
-        stored = cls({name: form for name, form in logged.items() if not name.startswith("@")})
-        stored.digests = {name: logged[name] for name in (UNLOGGED, OBJECT, ASKED) if name in logged}
-        notes = logged.get(SHAPES, {})
-        stored.format = notes.get(_FORMAT, _WITHOUT_NOTES)
-        if stored.is_of_a_newer_version:
+        stored = cls({name: value for name, value in logged.items() if not name.startswith("@")})
+        stored.digests = {
+            name: logged[name] for name in (UNLOGGED_KEY, INSTANCE_KEY, MODEL_ARGUMENTS_KEY) if name in logged
+        }
+        metadata = logged.get(TYPES_KEY, {})
+        stored.format = metadata.get(_FORMAT_KEY, _LEGACY_FORMAT)
+        if stored.has_newer_format:
             return stored
-        stored.shapes = {name: shape for name, shape in notes.items() if not name.startswith("@")}
-        stored.kinds = notes.get(_KINDS, {})
-        stored.signature = notes.get(_SIGNATURE, "")
-        stored.sent = notes.get(_SENT, "")
-        for name, default in notes.get(_DEFAULTS, {}).items():
+        stored.shapes = {name: shape for name, shape in metadata.items() if not name.startswith("@")}
+        stored.type_tags = metadata.get(_TYPE_TAGS_KEY, {})
+        stored.signature = metadata.get(_SIGNATURE_KEY, "")
+        stored.model_digest = metadata.get(_MODEL_DIGEST_KEY, "")
+        for name, default in metadata.get(_DEFAULTS_KEY, {}).items():
             stored.defaults[name] = None if default is None else StoredValue(*default)
         return stored
 
     def to_json(self) -> dict[str, Any]:
-        notes = {_SIGNATURE: self.signature, _DEFAULTS: self.defaults, _KINDS: self.kinds, _SENT: self.sent}
-        filled = {name: note for name, note in notes.items() if note}
-        return {**self.given, **self.digests, SHAPES: {**self.shapes, **filled, _FORMAT: self.format}}
+        metadata = {
+            _SIGNATURE_KEY: self.signature,
+            _DEFAULTS_KEY: self.defaults,
+            _TYPE_TAGS_KEY: self.type_tags,
+            _MODEL_DIGEST_KEY: self.model_digest,
+        }
+        non_empty = {name: value for name, value in metadata.items() if value}
+        return {**self.explicit, **self.digests, TYPES_KEY: {**self.shapes, **non_empty, _FORMAT_KEY: self.format}}
 
     @property
-    def has_its_defaults(self) -> bool:
+    def includes_defaults(self) -> bool:
         """False for a call of version 0.2.0 or 0.3.0."""
-        return self.format >= FORMAT
+        return self.format >= CURRENT_FORMAT
 
     @property
-    def is_of_a_newer_version(self) -> bool:
-        return self.format > FORMAT
+    def has_newer_format(self) -> bool:
+        return self.format > CURRENT_FORMAT
 
-    def given_value(self, name: str) -> StoredValue:
-        kind = None
-        if self.has_its_defaults:
-            kind = self.kinds.get(name, "")
-        return StoredValue(self.given[name], self.shapes.get(name), kind)
+    def get_explicit(self, name: str) -> StoredValue:
+        type_tag = None
+        if self.includes_defaults:
+            type_tag = self.type_tags.get(name, "")
+        return StoredValue(self.explicit[name], self.shapes.get(name), type_tag)
 
     @property
-    def forms(self) -> dict[str, Any]:
+    def json_values(self) -> dict[str, Any]:
         """The JSON of every logged argument, including defaults."""
         defaults = {name: default.form for name, default in self.defaults.items() if default is not None}
-        return defaults | self.given
+        return defaults | self.explicit

@@ -14,11 +14,11 @@ from email.message import Message
 from types import SimpleNamespace
 from typing import Any
 
-from epochfence.agents.values.error_masking import Mask, attributes_of, harmless_headers
+from epochfence.agents.values.error_masking import Mask, filter_safe_headers, get_attributes
 from epochfence.clients.tool_errors.responses import http_response_of, status_in, text_at, values_at
 from epochfence.clients.tool_errors.table import class_names, package_of
 
-_LONGEST_BODY = 16_384
+_MAX_BODY_LENGTH = 16_384
 
 
 class StoredMapping(dict[str, Any]):
@@ -61,30 +61,30 @@ class StoredResponse(StoredMapping):
         return json.loads(self.text)
 
 
-def stored_response(error: BaseException, mask: Mask | None) -> dict[str, Any] | None:
+def serialize_response(error: BaseException, mask: Mask | None) -> dict[str, Any] | None:
     """Return the error's response as JSON, if it has one. Without a mask, omit the reason, headers and body."""
-    facts = http_response_of(error)
-    attributes = attributes_of(error)
+    summary = http_response_of(error)
+    attributes = get_attributes(error)
     field = next((name for name in ("response", "resp") if status_in(attributes.get(name))), "")
-    held = attributes.get(field)
-    if facts is None and held is None:
+    response = attributes.get(field)
+    if summary is None and response is None:
         return None
-    stored: dict[str, Any] = {"field": field, "library": package_of(type(held)), "status": status_in(held)}
+    stored: dict[str, Any] = {"field": field, "library": package_of(type(response)), "status": status_in(response)}
     stored |= {"method": "", "grpc": "", "reason": "", "headers": {}, "body": ""}
-    if facts is not None:
-        stored |= {"status": stored["status"] or facts.status, "method": facts.method, "grpc": facts.grpc_code}
+    if summary is not None:
+        stored |= {"status": stored["status"] or summary.status, "method": summary.method, "grpc": summary.grpc_code}
     if mask is None:
         return stored
     with suppress(Exception):  # such as a streamed body that was not read
-        stored["reason"] = mask.apply(text_at(held, "reason"))
-        stored["headers"] = mask.apply(harmless_headers(mask.headers or getattr(held, "headers", {})))
-        body = _body_of(held) or ("" if facts is None else facts.read_body())
-        if len(body) <= _LONGEST_BODY:
+        stored["reason"] = mask.apply(text_at(response, "reason"))
+        stored["headers"] = mask.apply(filter_safe_headers(mask.headers or getattr(response, "headers", {})))
+        body = _read_body(response) or ("" if summary is None else summary.read_body())
+        if len(body) <= _MAX_BODY_LENGTH:
             stored["body"] = mask.apply(body.encode(errors="replace").decode())
     return stored
 
 
-def _body_of(response: object) -> str:
+def _read_body(response: object) -> str:
     parsed = next(values_at(response, "data"), None)
     return json.dumps(parsed) if isinstance(parsed, Mapping) else text_at(response, "text")
 
@@ -101,7 +101,7 @@ def restore_response(error: Any, stored: dict[str, Any]) -> None:
     elif "aiohttp.ClientResponseError" in names:
         error.request_info = SimpleNamespace(method=stored["method"], url="", real_url="", headers={})
     if stored["field"]:
-        response = _rebuilt_response(stored)
+        response = _build_response(stored)
         setattr(error, stored["field"], response)
         if hasattr(response, "request") and "request" not in vars(error):
             error.request = response.request
@@ -109,7 +109,7 @@ def restore_response(error: Any, stored: dict[str, Any]) -> None:
         vars(error)["headers"] = StoredMapping(stored["headers"])
 
 
-def _rebuilt_response(stored: dict[str, Any]) -> Any:
+def _build_response(stored: dict[str, Any]) -> Any:
     library = sys.modules.get(stored["library"])
     if library is None or library.__name__ not in ("httpx", "httpx2", "requests"):
         return StoredResponse(stored)

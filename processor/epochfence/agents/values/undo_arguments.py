@@ -19,25 +19,25 @@ from epochfence.agents.values.serialization import StoredValue, ValueChangedErro
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.calls.tools import PersonNeeded
 
-_NOT_KNOWN = object()
+_UNRECOVERABLE = object()
 """Placeholder for an altered value. None is unsafe, because Pydantic bypasses `__getitem__` and might accept it."""
 
 
-class MisfitConsequence(Enum):
+class MismatchConsequence(Enum):
     """How a mismatch affects an undo or a retry of the call."""
 
-    STOPS = "a person is asked"
-    STOPS_IF_READ = "a person is asked if the undo reads this value"
+    ESCALATES = "a person is asked"
+    ESCALATES_IF_READ = "a person is asked if the undo reads this value"
     NEW_PARAMETER = "a person is asked if the undo reads it without .get()"
-    ASSUMED = "the undo gets today's default"
+    DEFAULT_ASSUMED = "the undo gets today's default"
     RUNS_AGAIN = "a repetition of the call runs the tool again"
 
 
-class Misfit(NamedTuple):
+class ArgumentMismatch(NamedTuple):
     """An incompatibility between the current code and a logged call. `reason` never contains argument values."""
 
-    reach: MisfitConsequence
-    why: str
+    consequence: MismatchConsequence
+    reason: str
 
 
 class UndoArguments(dict[str, Any]):
@@ -46,18 +46,18 @@ class UndoArguments(dict[str, Any]):
     The error is also saved in `escalation`, in case the undo catches it.
     """
 
-    def __init__(self, values: dict[str, Any], misfits: dict[str, Misfit]) -> None:
+    def __init__(self, values: dict[str, Any], mismatches: dict[str, ArgumentMismatch]) -> None:
         super().__init__(values)
-        self.misfits = misfits
-        self.refusal: PersonNeeded | None = None
+        self.mismatches = mismatches
+        self.escalation: PersonNeeded | None = None
 
-    def _refuse(self, name: str) -> NoReturn:
-        self.refusal = PersonNeeded(self.misfits[name].why)
-        raise self.refusal
+    def _escalate(self, name: str) -> NoReturn:
+        self.escalation = PersonNeeded(self.mismatches[name].reason)
+        raise self.escalation
 
     def __getitem__(self, name: str) -> Any:
-        if name in self.misfits and self.misfits[name].reach is not MisfitConsequence.ASSUMED:
-            self._refuse(name)
+        if name in self.mismatches and self.mismatches[name].consequence is not MismatchConsequence.DEFAULT_ASSUMED:
+            self._escalate(name)
         return super().__getitem__(name)
 
     def __iter__(self) -> Iterator[str]:
@@ -82,7 +82,7 @@ class UndoArguments(dict[str, Any]):
         return self.copy().values()
 
 
-class KeywordValues(dict[str, Any]):
+class FlattenedArguments(dict[str, Any]):
     """Arguments with the `**kwargs` entries merged into the top level.
 
     Keys in `nested` can be looked up but are not iterated. This keeps `args["kwargs"]` working as in 0.3.0.
@@ -99,70 +99,78 @@ class KeywordValues(dict[str, Any]):
         return default
 
 
-class _KeywordUndoArguments(KeywordValues, UndoArguments):
+class _FlattenedUndoArguments(FlattenedArguments, UndoArguments):
     """Undo arguments for a function that takes `**kwargs`."""
 
 
-def recover(parameters: ToolParameters, stored: StoredArguments) -> tuple[dict[str, Any], dict[str, Misfit]]:
+def recover_arguments(
+    parameters: ToolParameters, stored: StoredArguments
+) -> tuple[dict[str, Any], dict[str, ArgumentMismatch]]:
     """Return (restored values, mismatches), both by parameter name."""
-    if stored.is_of_a_newer_version:
-        return {}, {"": Misfit(MisfitConsequence.STOPS, "a newer version of epochfence has made the call")}
+    if stored.has_newer_format:
+        return {}, {
+            "": ArgumentMismatch(MismatchConsequence.ESCALATES, "a newer version of epochfence has made the call")
+        }
     values: dict[str, Any] = {}
-    misfits: dict[str, Misfit] = {}
-    for name in (*stored.defaults, *stored.given):
+    mismatches: dict[str, ArgumentMismatch] = {}
+    for name in (*stored.defaults, *stored.explicit):
         try:
-            values[name] = _value(parameters, stored, name)
+            values[name] = _recover_value(parameters, stored, name)
         except ValueChangedError as error:
-            values[name] = _NOT_KNOWN
-            misfits[name] = Misfit(
-                MisfitConsequence.STOPS_IF_READ, f"the value of {name!r:.60} is in the log, but {error}"
+            values[name] = _UNRECOVERABLE
+            mismatches[name] = ArgumentMismatch(
+                MismatchConsequence.ESCALATES_IF_READ, f"the value of {name!r:.60} is in the log, but {error}"
             )
-        if not parameters.takes(name):
-            misfits[name] = Misfit(
-                MisfitConsequence.STOPS, f"the call had {name!r:.60}, and the tool has no such parameter now"
+        if not parameters.accepts(name):
+            mismatches[name] = ArgumentMismatch(
+                MismatchConsequence.ESCALATES, f"the call had {name!r:.60}, and the tool has no such parameter now"
             )
     for name in parameters.logged:
-        if name in values or name in stored.given.get(parameters.keywords or "", ()):
+        if name in values or name in stored.explicit.get(parameters.kwargs_name or "", ()):
             continue
-        if name in parameters.defaults and not stored.has_its_defaults:
+        if name in parameters.defaults and not stored.includes_defaults:
             values[name] = parameters.defaults[name]
-            misfits[name] = Misfit(MisfitConsequence.ASSUMED, f"an older version of epochfence did not store {name!r}")
+            mismatches[name] = ArgumentMismatch(
+                MismatchConsequence.DEFAULT_ASSUMED, f"an older version of epochfence did not store {name!r}"
+            )
         else:
-            misfits[name] = Misfit(MisfitConsequence.NEW_PARAMETER, f"the log has no value of {name!r} for this call")
-    return values, misfits
+            mismatches[name] = ArgumentMismatch(
+                MismatchConsequence.NEW_PARAMETER, f"the log has no value of {name!r} for this call"
+            )
+    return values, mismatches
 
 
-def _value(parameters: ToolParameters, stored: StoredArguments, name: str) -> Any:
-    if name in stored.given:
-        return _recovered(parameters, name, stored.given_value(name))
+def _recover_value(parameters: ToolParameters, stored: StoredArguments, name: str) -> Any:
+    if name in stored.explicit:
+        return _deserialize(parameters, name, stored.get_explicit(name))
     default = stored.defaults[name]
     if name in parameters.stored_defaults and parameters.stored_defaults[name] == default:
         return parameters.defaults[name]
     if default is None:
         raise ValueChangedError("only as a default without JSON, and that default has changed")
-    value = _recovered(parameters, name, default)
+    value = _deserialize(parameters, name, default)
     if isinstance(value, list | dict | set):  # the undo may need the object itself, and not a copy of it
         raise ValueChangedError("it was a mutable default, and that default has changed")
     return value
 
 
-def _recovered(parameters: ToolParameters, name: str, stored: StoredValue) -> Any:
-    if name in parameters.forms:
-        return parameters.forms[name].recovered(stored)
-    return parameters.untyped.recovered(stored)
+def _deserialize(parameters: ToolParameters, name: str, stored: StoredValue) -> Any:
+    if name in parameters.codecs:
+        return parameters.codecs[name].deserialize_checked(stored)
+    return parameters.untyped_codec.deserialize_checked(stored)
 
 
-def undo_arguments(parameters: ToolParameters, stored: StoredArguments) -> UndoArguments:
+def build_undo_arguments(parameters: ToolParameters, stored: StoredArguments) -> UndoArguments:
     """Build the arguments for an undo or a lookup. Raises PersonNeeded if a mismatch requires immediate escalation."""
-    values, misfits = recover(parameters, stored)
-    for misfit in misfits.values():
-        if misfit.reach is MisfitConsequence.STOPS:
-            raise PersonNeeded(misfit.why)
-    if parameters.keywords is None:
-        return UndoArguments(values, misfits)
-    if parameters.keywords in misfits:
-        raise PersonNeeded(misfits[parameters.keywords].why)
-    keywords = values.pop(parameters.keywords, {})
-    arguments = _KeywordUndoArguments(values | keywords, misfits)
-    arguments.nested = {parameters.keywords: keywords}
+    values, mismatches = recover_arguments(parameters, stored)
+    for mismatch in mismatches.values():
+        if mismatch.consequence is MismatchConsequence.ESCALATES:
+            raise PersonNeeded(mismatch.reason)
+    if parameters.kwargs_name is None:
+        return UndoArguments(values, mismatches)
+    if parameters.kwargs_name in mismatches:
+        raise PersonNeeded(mismatches[parameters.kwargs_name].reason)
+    kwargs = values.pop(parameters.kwargs_name, {})
+    arguments = _FlattenedUndoArguments(values | kwargs, mismatches)
+    arguments.nested = {parameters.kwargs_name: kwargs}
     return arguments

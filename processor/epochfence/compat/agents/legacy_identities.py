@@ -5,8 +5,8 @@ A keyed call's id is derived from the text of its key, which those releases form
 
 from typing import Any
 
-from epochfence.agents.identity.key_text import SECRET, key_text
-from epochfence.agents.values.arguments import Given, json_of
+from epochfence.agents.identity.key_text import SECRET_PREFIX, format_key
+from epochfence.agents.values.arguments import CallArguments, to_json_value
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.protocol.conventions.relations import CONVERSATION
 from epochfence.protocol.events import ToolCall
@@ -14,22 +14,22 @@ from epochfence.protocol.events import ToolCall
 
 def is_older_than_0_4_0(call: ToolCall) -> bool:
     """Return whether a legacy id may match this call. For a newer call, the same id could mean a different key."""
-    return not StoredArguments.of(call.arguments).has_its_defaults
+    return not StoredArguments.parse(call.arguments).includes_defaults
 
 
-def legacy_key_texts(given: Given, keys: list[Any], tool_name: str, present_text: str) -> list[str]:
+def legacy_key_texts(given: CallArguments, keys: list[Any], tool_name: str, present_text: str) -> list[str]:
     """Return the key's legacy texts. `keys[0]` is the current key; the rest come from legacy argument layouts."""
     hidden = given.hidden_texts
     texts = []
-    if given.tool.parameters.keywords is not None:
-        texts += [key_text(key, tool_name, hidden) for key in keys[1:]]
-    if not present_text.startswith(SECRET):  # 0.2.0 took `str` of a key
+    if given.tool.parameters.kwargs_name is not None:
+        texts += [format_key(key, tool_name, hidden) for key in keys[1:]]
+    if not present_text.startswith(SECRET_PREFIX):  # 0.2.0 took `str` of a key
         texts += [plain for plain in map(str, keys) if plain and not any(secret in plain for secret in hidden)]
     return texts
 
 
-def is_equal_in_0_2_0(given: Given, theirs: StoredArguments, call: ToolCall) -> bool:
+def is_equal_in_0_2_0(given: CallArguments, theirs: StoredArguments, call: ToolCall) -> bool:
     """Return whether 0.2.0 stored this call with the same arguments. It logged them raw, and set no labels."""
-    if theirs.has_its_defaults or theirs.digests or CONVERSATION in call.labels:
+    if theirs.includes_defaults or theirs.digests or CONVERSATION in call.labels:
         return False
-    return theirs.given in (json_of(given.arguments), json_of(given.asked))
+    return theirs.explicit in (to_json_value(given.passed), to_json_value(given.model_arguments))

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple
 
-from epochfence.agents.history.rules import Message, MessageKind, new_ids
+from epochfence.agents.history.rules import Message, MessageKind, list_restored_ids
 from epochfence.compat.agents.text_turns import Exchange, TextTurn, differ
 from epochfence.protocol.conventions.ledgers import Receipt
 
@@ -219,7 +219,7 @@ def _last_shown(calls: Iterable[LoggedCall], names: Counter[CallName], default: 
     shown = set()
     last = default
     for call in calls:
-        restored = [(new_id, call.name[1]) for new_id in new_ids(call.call_id)]
+        restored = [(new_id, call.name[1]) for new_id in list_restored_ids(call.call_id)]
         name = next((name for name in (*restored, call.name) if left[name]), None)
         if name is not None and call.model_call not in shown:
             left[name] -= 1

@@ -31,14 +31,14 @@ async def bookmark_at_end(
 
     Raises UsageError if the end cannot be determined.
     """
-    log = reader.calls.log
+    log = reader.runtime.log
     ledger = log.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("a rewind")
     if head.incarnation is None:
         return None
     of_receipts = log.ledger(ledgers.receipts(reader.agent, conversation))
     receipts = [numbered.entry for numbered in await of_receipts.read_records(await of_receipts.fetch_head())]
-    listed = await reader.calls.calls_of(conversation)
+    listed = await reader.runtime.calls_of(conversation)
     entries = await ledger.read_records(head)
     logged = LoggedConversation(
         calls=_calls_of_models(entries, reader.agent),

@@ -26,7 +26,7 @@ from hashlib import sha256
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from epochfence.agents.history.rules import HEADING, ContentReader, Item, Message, MessageKind
+from epochfence.agents.history.rules import NOTICE_HEADER, ContentReader, Item, Message, MessageKind
 from epochfence.compat.agents.attachments import digest_of_attachments
 from epochfence.protocol.conventions.ledgers import Receipt
 
@@ -131,7 +131,7 @@ def text_turn_of(messages: Sequence[Message[Item]], content: ContentReader[Item]
     if not starts:
         return None
     ends = dict(pairwise([*starts, len(messages)]))
-    texts = {start: _digest(content.text(messages[start].item).partition(HEADING)[0].strip()) for start in starts}
+    texts = {start: _digest(content.text(messages[start].item).partition(NOTICE_HEADER)[0].strip()) for start in starts}
     keys = {starts[0]: texts[starts[0]]}
 
     @cache

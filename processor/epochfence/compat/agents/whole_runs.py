@@ -17,17 +17,17 @@ from contextvars import ContextVar
 from threading import Lock
 from typing import Any, cast
 
-from epochfence.agents.event_loop_bridge import CoreHandle
+from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
-from epochfence.agents.history.model_messages import NotDone, no_effect
+from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.identity.call_identity import NoKeyError
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
-from epochfence.agents.scope.model_calls import plain_answer
-from epochfence.agents.tool_options import NOT_SAID, FencedTool, FenceInterface
-from epochfence.agents.values.answers import stored_answer
-from epochfence.agents.values.serialization import json_form
-from epochfence.agents.values.stored_errors import rebuilt_error, text_for_model
+from epochfence.agents.scope.model_calls import unwrap_result
+from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
+from epochfence.agents.values.answers import serialize_result
+from epochfence.agents.values.serialization import decode_bytes
+from epochfence.agents.values.stored_errors import deserialize_error, format_error_for_model
 from epochfence.calls import Ended, RunningCall
 from epochfence.calls.call_log import parse_json_object
 from epochfence.clients.function_runner import NoEffect
@@ -62,7 +62,7 @@ class Execution:
         self._functions: list[futures.Future[None]] = []
         """One future per invocation of the function, resolved when it exits."""
         self._starting = Lock()
-        self.returned: Any = NOT_SAID
+        self.returned: Any = UNSET
         self.error: BaseException | None = None
         """The function's exception, or else the framework's."""
 
@@ -111,7 +111,7 @@ class Execution:
         except Exception as error:
             if isinstance(error, (EpochfenceError, *self._asks)):
                 raise
-            raise no_effect(self.tool.name, None, text_for_model(error)) from error
+            raise build_no_effect_error(self.tool.name, None, format_error_for_model(error)) from error
 
     @contextmanager
     def started(self) -> Iterator[None]:
@@ -121,7 +121,7 @@ class Execution:
         ended = self._allow_start(self._running.call_id)
         token = PENDING_EXECUTION.set(None)
         try:
-            with self._call.inside(self._running):
+            with self._call.enter_tool_site(self._running):
                 yield
         except BaseException as error:
             self.error = error
@@ -176,7 +176,7 @@ class Execution:
     def _payload(self, said: Any) -> dict[str, Any]:
         """Build the payload to log from the framework's response, or raise if the call did not succeed."""
         if isinstance(said, ErrorAnswer):
-            if self.returned is not NOT_SAID:
+            if self.returned is not UNSET:
                 self.error = AnsweredWithError(str(said.answer))
                 raise self.error
             said = said.answer
@@ -186,8 +186,8 @@ class Execution:
                 tool=self.tool.name,
                 what_to_do="give the agent the same function as Fence.open",
             )
-        if self.returned is not NOT_SAID:
-            stored, _ = stored_answer(self.tool.forms["return"], self.returned)
+        if self.returned is not UNSET:
+            stored, _ = serialize_result(self.tool.forms["return"], self.returned)
             whole = stored | ({} if said is self.returned else {"answer": said})
             if self.tool.refused is not None and self.tool.refused(self.returned):
                 raise NoEffect(whole)
@@ -200,27 +200,27 @@ class Execution:
         """Choose the error to report. Prefer the function's, as the framework's says nothing about the effect."""
         if self.error is None or isinstance(error, self._asks):
             self.error = error
-        if self._in_doubt or self.returned is not NOT_SAID:
+        if self._in_doubt or self.returned is not UNSET:
             return self.error
         if isinstance(self.error, self._asks):
             return NoEffect({"asks": True})
         assert self._call is not None
         self._call.error = self.error
-        return self._call.refusal_for(self.error)
+        return self._call.build_refusal(self.error)
 
     def answer(self, ended: Ended) -> Any:
         """Return the framework's stored response, or raise the tool's interrupt or NotDone."""
         assert self._call is not None
-        self._call.warn_of_conflict()
+        self._call.warn_if_key_conflict()
         said = parse_json_object(ended.outcome.payload) if isinstance(ended.outcome, Committed | Failed) else {}
         if "answer" in said or "returned" in said:
             if "answer" in said:
                 return said["answer"]
-            return json_form(said["returned"], said.get("shape"))
-        cause = rebuilt_error(said, self.tool.no_effect) if ended.run is None else self.error
+            return decode_bytes(said["returned"], said.get("shape"))
+        cause = deserialize_error(said, self.tool.no_effect) if ended.run is None else self.error
         if "asks" in said and cause is not None:
             raise cause
-        raise self._call.failure(ended, cause) from cause
+        raise self._call.build_failure(ended, cause) from cause
 
 
 PENDING_EXECUTION: ContextVar[Execution | None] = ContextVar("epochfence_on_its_way", default=None)
@@ -230,15 +230,17 @@ PENDING_EXECUTION: ContextVar[Execution | None] = ContextVar("epochfence_on_its_
 class WholeRuns(ABC):
     """The methods of `Fence` that only adapters of version 0.2.0 call."""
 
-    _core: CoreHandle
+    _bridge: RuntimeBridge
 
     @abstractmethod
-    def _call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
+    def _create_call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
         """Create a call at the current call site."""
 
     def unfenced_tool(self, identity: Callable[[], CallIdentity]) -> AbstractContextManager[None]:
         """Return a context manager for running an unfenced tool. Each fenced function inside is a separate call."""
-        return call_sites.at(call_sites.of_model_call(cast(FenceInterface, self), ModelCall(identity, "")))
+        return call_sites.enter_site(
+            call_sites.create_model_call_site(cast(FenceInterface, self), ModelCall(identity, ""))
+        )
 
     async def run(
         self,
@@ -280,14 +282,14 @@ class WholeRuns(ABC):
 
     def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
         """Return a future that resolves once the call's cancellation is logged, or None if none is pending."""
-        run = self._core.calls.unfinished.runs.get(call_id)
+        run = self._bridge.runtime.unfinished.runs.get(call_id)
         if run is None or (cancelling := run.cancel_task) is None or cancelling.done():
             return None
 
         async def written() -> None:
             await asyncio.shield(cancelling)
 
-        return asyncio.run_coroutine_threadsafe(written(), self._core.home.loop)
+        return asyncio.run_coroutine_threadsafe(written(), self._bridge.owner.loop)
 
     def _whole(
         self,
@@ -297,8 +299,8 @@ class WholeRuns(ABC):
         asks: tuple[type, ...],
         undo_if_cancelled: bool,
     ) -> AbstractContextManager[None]:
-        return call_sites.at(
-            call_sites.of_model_call(
+        return call_sites.enter_site(
+            call_sites.create_model_call_site(
                 cast(FenceInterface, self), ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
             )
         )
@@ -307,10 +309,10 @@ class WholeRuns(ABC):
         self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
     ) -> Any:
         try:
-            call = self._call(tool, dict(arguments))
+            call = self._create_call(tool, dict(arguments))
         except NoKeyError:
             with Execution(tool, None, asks).refused():
-                return plain_answer(await answer if inspect.isawaitable(answer := execute()) else answer)
+                return unwrap_result(await answer if inspect.isawaitable(answer := execute()) else answer)
         execution = Execution(tool, call, asks)
         return execution.answer(await call.run(execution.body(execute)))
 
@@ -318,10 +320,10 @@ class WholeRuns(ABC):
         self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
     ) -> Any:
         try:
-            call = self._call(tool, dict(arguments))
+            call = self._create_call(tool, dict(arguments))
         except NoKeyError:
             with Execution(tool, None, asks).refused():
-                return plain_answer(execute())
+                return unwrap_result(execute())
         execution = Execution(tool, call, asks)
         return execution.answer(call.run_blocking(execution.body(execute)))
 

@@ -13,12 +13,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.fenced_call import stored_before
-from epochfence.agents.identity.call_identity import ids_of_key
-from epochfence.agents.tool_options import NOT_SAID, FencedTool
-from epochfence.agents.undo_and_lookup import tool_in_core
-from epochfence.agents.values.answers import stored_answer
-from epochfence.agents.values.arguments import Given
+from epochfence.agents.fenced_call import serialize_before
+from epochfence.agents.identity.call_identity import list_key_call_ids
+from epochfence.agents.tool_options import UNSET, FencedTool
+from epochfence.agents.undo_and_lookup import to_runtime_tool
+from epochfence.agents.values.answers import serialize_result
+from epochfence.agents.values.arguments import CallArguments
 from epochfence.calls.tools import Effect, PersonNeeded
 from epochfence.clients.attempt_verdict import AttemptVerdict, verdict_of
 from epochfence.clients.bodies import as_bytes
@@ -42,7 +42,7 @@ class ProbedCall(StandIn):
     not been undone, by call id.
     """
 
-    def __init__(self, given: Given, keyed: "dict[str, ProbedCall]") -> None:
+    def __init__(self, given: CallArguments, keyed: "dict[str, ProbedCall]") -> None:
         self.tool = given.tool
         self.answer: bytes | None = None
         """The serialized result of the latest successful attempt."""
@@ -56,9 +56,9 @@ class ProbedCall(StandIn):
         self._keyed = keyed
         self._key_id = ""
         if self.tool.key is not None:
-            self._key_id = ids_of_key(given, self.tool.key, [], None)[0]
+            self._key_id = list_key_call_ids(given, self.tool.key, [], None)[0]
         self._running = replace(DirectCall.new(self.tool), arguments=given.body, attempt=0)
-        self._core = tool_in_core(_detached(self.tool), "")
+        self._core = to_runtime_tool(_detached(self.tool), "")
         self._loop = asyncio.get_running_loop()
         self._before: bytes | None = None
         self._labels: dict[str, str] = {}
@@ -98,7 +98,7 @@ class ProbedCall(StandIn):
             labels = await call_detached(tool.labels, values) or {}
             self._labels = {str(name): str(value) for name, value in labels.items()}
         if tool.before is not None:
-            self._before = as_bytes(stored_before(tool, await call_detached(tool.before, values)))
+            self._before = as_bytes(serialize_before(tool, await call_detached(tool.before, values)))
 
     async def attempt(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
         """Run one attempt of an async tool."""
@@ -136,7 +136,7 @@ class ProbedCall(StandIn):
             require_has_run(self.tool.function, self.returned)
             self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.returned))
             if not self.is_refused:
-                _, self.answer = stored_answer(self.tool.forms["return"], self.returned)
+                _, self.answer = serialize_result(self.tool.forms["return"], self.returned)
         except Exception as error:  # noqa: BLE001 - the scenario inspects it
             self.error = error
             self.is_refused = self.tool.declared_errors.covers(error)
@@ -212,10 +212,10 @@ class ProbedCall(StandIn):
             return run_to_end(inner._result())
         return inner._result()
 
-    async def _open_inner(self, given: Given) -> "ProbedCall":
+    async def _open_inner(self, given: CallArguments) -> "ProbedCall":
         """Create a nested call, or reuse a successful one from a previous attempt or with the same key."""
         for earlier in self._replayable:
-            if earlier.tool is given.tool and earlier._given.what == given.what:
+            if earlier.tool is given.tool and earlier._given.fingerprint == given.fingerprint:
                 self._replayable.remove(earlier)
                 return earlier
         inner = ProbedCall(given, self._keyed)
@@ -242,10 +242,10 @@ def _detached(tool: FencedTool) -> FencedTool:
     return replace(tool, undo=undo, lookup=lookup)
 
 
-def _given(tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Given:
+def _given(tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> CallArguments:
     arguments = dict(tool.signature.bind(*args, **named).arguments)
-    owner = arguments.pop("self", NOT_SAID)
-    return Given(tool, arguments, tool.name, owner=owner)
+    owner = arguments.pop("self", UNSET)
+    return CallArguments(tool, arguments, tool.name, instance=owner)
 
 
 # ---- Intercepting the framework's call to the tool function ----------------------------------------------------------
@@ -259,7 +259,7 @@ class _Interceptor(StandIn):
     """Captures the arguments passed to the tool function, and runs an attempt of `call` if one is given."""
 
     def __init__(self, call: ProbedCall | None) -> None:
-        self.given: Given | None = None
+        self.given: CallArguments | None = None
         self._call = call
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
@@ -285,7 +285,7 @@ def _answer_of(call: ProbedCall) -> Any:
     return call.returned
 
 
-async def reach_function(invoker: Invoker, arguments: Arguments, call: ProbedCall | None) -> Given:
+async def reach_function(invoker: Invoker, arguments: Arguments, call: ProbedCall | None) -> CallArguments:
     """Invoke the tool through its framework, and return the converted arguments that its function receives.
 
     The function runs as an attempt of `call`, or not at all if `call` is None.

@@ -12,9 +12,9 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, cast
 
-from epochfence.agents.fence import declared_tools
+from epochfence.agents.fence import collect_tools
 from epochfence.agents.tool_options import FencedTool
-from epochfence.agents.undo_and_lookup import with_earlier_names
+from epochfence.agents.undo_and_lookup import build_runtime_tools
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError, must_be, must_be_function
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
@@ -176,8 +176,8 @@ async def _run(session: ProbeSession) -> None:
 def _require_fence_opens(tool: FencedTool) -> None:
     """Validate the tool as `Fence.open` would."""
     try:
-        declared_tools([cast(Any, SimpleNamespace(__fenced__=tool))])
-        with_earlier_names(tool, "")
+        collect_tools([cast(Any, SimpleNamespace(__fenced__=tool))])
+        build_runtime_tools(tool, "")
     except (UsageError, NoBodyError) as error:
         raise CheckFailedError(f"Fence.open would refuse the tool: {error}") from error
 

@@ -12,7 +12,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from epochfence.agents.tool_options import FencedTool, tool_of
+from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.errors import UsageError
 from epochfence.system.annotations import signature_of
 from epochfence.testing.probing.workers import call_detached, run_detached
@@ -25,7 +25,7 @@ class Invoker:
     """Calls a fenced function, method or framework tool object. `context` is passed on to the framework."""
 
     def __init__(self, given: Any, context: Any) -> None:
-        tool = tool_of(given) or tool_of(getattr(given, "__wrapped__", None))
+        tool = find_fenced_tool(given) or find_fenced_tool(getattr(given, "__wrapped__", None))
         if tool is None:
             name = getattr(given, "__name__", getattr(given, "name", given))
             raise UsageError(f"{name!r:.60} is not fenced: give probe the function or tool that `fenced` has returned")

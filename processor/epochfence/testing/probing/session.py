@@ -169,7 +169,7 @@ class ProbeSession:
         """Run user code outside any enclosing `fence.step`. An exception fails the check; a hang stops the probe."""
 
         async def outside() -> Value:
-            call_sites.CURRENT.set(None)
+            call_sites.CURRENT_SITE.set(None)
             try:
                 return await work()
             except (Exception, SystemExit, asyncio.CancelledError) as error:
@@ -304,7 +304,7 @@ class ProbeSession:
 
         async def open_it() -> ProbedCall:
             given = await reach_function(self._invoker, arguments, None)
-            self._masks.append(given.masked)
+            self._masks.append(given.redact)
             call = ProbedCall(given, self._keyed)
             await call.open()
             return call

@@ -91,7 +91,7 @@ class Replica:
 
     async def unfinished(self) -> list[str]:
         """The calls of all replicas that are open or being undone, and about which no person was told."""
-        calls = self._fence._core.calls
+        calls = self._fence._bridge.runtime
         await calls.until_log_is_read()
         return [call.call_id for call in calls.unfinished if not call.is_escalated]
 

@@ -167,7 +167,7 @@ class Replica:
 
     async def _transaction(self, name, block, fails=False):
         async with self.fence.transaction(name, timeout=20):
-            self._world.started.append(call_sites.CURRENT.get().outer.call_id)
+            self._world.started.append(call_sites.CURRENT_SITE.get().parent_run.call_id)
             relied_on = await self._make(block)
             if fails:
                 raise _BlockFailsError
