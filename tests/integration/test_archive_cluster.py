@@ -9,7 +9,7 @@ import pytest
 
 from epochfence.agents import Fence, fenced, this_call
 from epochfence.audit import open_cluster
-from epochfence.audit.archive import ClusterArchive, FileArchive
+from epochfence.audit.archive import ClusterSource, FileSource
 from epochfence.audit.export import export
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
@@ -45,7 +45,7 @@ def past_of(sandbox):
 
 
 def move_and_start(sandbox):
-    export(FileArchive(sandbox.directory / "past"), sandbox.directory / "export")
+    export(FileSource(sandbox.directory / "past"), sandbox.directory / "export")
     source = ImportSource(sandbox.directory / "export", sandbox.prefix, lambda words: None)
     ClusterImport(sandbox.settings, sandbox.bootstrap).run(source)
     start(sandbox)
@@ -101,7 +101,7 @@ def test_a_cut_log_goes_on_and_can_build_its_table_again(sandbox):
     story = json.loads(run_verb("audit", "timeline", "old-3/undone", "--json", *sandbox.where).stdout)["story"]
     assert (story["outcome"], story["arguments"]) == ("undone", None)
     assert b"old-3/done" in run_verb("audit", "find", "old-3", "--since", "200d", *sandbox.where).stdout
-    assert prove(ClusterArchive(sandbox.settings, sandbox.bootstrap), at_rest=False).findings == []
+    assert prove(ClusterSource(sandbox.settings, sandbox.bootstrap), at_rest=False).findings == []
 
     sandbox.stop_all()
     assert b"nothing to repair" in run_verb("repair", *sandbox.where).stdout
@@ -143,7 +143,7 @@ def test_a_stopped_run_is_repeated_and_an_open_call_holds_its_partition(sandbox)
         archiver(sandbox, 90).run(wall_clock_ms(), stop)
     done = archiver(sandbox, 50).run(wall_clock_ms())
     assert (done.held_by, len(done.segments)) == ([sandbox.call_id_in(0, "owed")], 1)
-    found = records_of(ClusterArchive(sandbox.settings, sandbox.bootstrap))
+    found = records_of(ClusterSource(sandbox.settings, sandbox.bootstrap))
     assert [any(b"third" in one.key for one in found["results", number]) for number in (0, 1)] == [True, False]
 
     # The records of a real processor have markers between them. They are too young, so the age is set to zero.
@@ -168,7 +168,7 @@ def test_no_partition_is_cut_after_the_calls_that_an_open_rollback_needs(sandbox
         log.calls([f"young-{number}" for number in range(8)])
     move_and_start(sandbox)
     assert archiver(sandbox, 50).run(wall_clock_ms()).held_by[0] == "rollback/1"
-    found = records_of(ClusterArchive(sandbox.settings, sandbox.bootstrap))
+    found = records_of(ClusterSource(sandbox.settings, sandbox.bootstrap))
     calls = [record.key for number in range(4) for record in found["tool-calls", number]]
     state = "--state", str(sandbox.directory / "published.db")
     assert b"their calls are left out" in run_verb("publish", "--once", *state, *sandbox.where).stderr

@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from epochfence.audit.archive import ClusterArchive
+from epochfence.audit.archive import ClusterSource
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import FindingKind
 from epochfence.log.interface import Bounds, LogRecord
@@ -47,8 +47,8 @@ class Log:
         verb, *rest = arguments
         return run_verb("audit", verb, *where(self.cluster, self.prefix), *rest)
 
-    def archive(self) -> ClusterArchive:
-        return ClusterArchive(self.settings, self.cluster.bootstrap_servers)
+    def archive(self) -> ClusterSource:
+        return ClusterSource(self.settings, self.cluster.bootstrap_servers)
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +71,7 @@ def log(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Log:
 class Copy:
     """A log in memory, copied from a real one, to be doctored."""
 
-    def __init__(self, archive: ClusterArchive) -> None:
+    def __init__(self, archive: ClusterSource) -> None:
         self.prefix, self.facts, self.lookup = archive.prefix, archive.facts, archive.lookup
         self.partitions = archive.partitions
         self.records: dict[tuple[str, int], list[LogRecord]] = {}

@@ -12,9 +12,9 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from epochfence.audit.archive import ClusterArchive
+from epochfence.audit.archive import ClusterSource
 from epochfence.audit.export import export
-from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.audit.export_reading import ExportSource
 from epochfence.audit.verify import prove
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import load_settings
@@ -41,8 +41,8 @@ class Log:
         self.cluster, self.prefix, self.processor = cluster, prefix, processor
         self.settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
 
-    def archive(self) -> ClusterArchive:
-        return ClusterArchive(self.settings, self.cluster.bootstrap_servers)
+    def archive(self) -> ClusterSource:
+        return ClusterSource(self.settings, self.cluster.bootstrap_servers)
 
     def wait_decided(self, count: int) -> None:
         follower = run_verb("decisions", *where(self.cluster, self.prefix), "--follow", "--limit", str(count))
@@ -106,7 +106,7 @@ def test_an_incident_by_time(log: Log, tmp_path: Path) -> None:
     since, until = told["moments"][0]["timestamp_ms"], told["moments"][-1]["timestamp_ms"] + 1
     directory = tmp_path / "incident"
     assert log.audit("export", directory, "--since", str(since), "--until", str(until)).returncode == 0
-    proof = prove(DirectoryArchive(directory))
+    proof = prove(ExportSource(directory))
     assert proof.findings == []
     assert not proof.complete
     assert 3 <= proof.counts["decisions"] < ROUNDS * ROUND
@@ -125,7 +125,7 @@ def test_an_export_while_the_processor_writes_is_sound(log: Log, tmp_path: Path)
     sizes = []
     for number in range(4):
         export(log.archive(), tmp_path / str(number))
-        for archive in (DirectoryArchive(tmp_path / str(number)), log.archive()):
+        for archive in (ExportSource(tmp_path / str(number)), log.archive()):
             proof = prove(archive, at_rest=False)
             assert proof.findings == []
             assert proof.complete

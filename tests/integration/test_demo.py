@@ -15,7 +15,7 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from epochfence.audit.archive import ClusterArchive
+from epochfence.audit.archive import ClusterSource
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import FindingKind
 from epochfence.log.kafka.options import admin_config
@@ -120,7 +120,7 @@ def test_the_proof_goes_red_when_the_log_is_damaged(cluster: Cluster, kept: tupl
     assert report["proven"] is True
     assert report["naive"] == {"seat": "free", "record": "HELD", "ghost_write": True}
     assert report["fenced"]["call_7"] == {"seat": "free", "record": "RELEASED"}
-    archive = ClusterArchive(settings, cluster.bootstrap_servers)
+    archive = ClusterSource(settings, cluster.bootstrap_servers)
     sound = prove(archive)
     assert sound.holds, sound.findings
     assert sound.counts["decisions"] == sound.counts["inputs"] == 6

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.audit import escalated_calls
-from epochfence.audit.archive import ClusterArchive
-from epochfence.audit.escalated_calls import CallsNeedingAPerson
+from epochfence.audit.archive import ClusterSource
+from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, connect
 from epochfence.clients.connections import kafka, kafka_feed
@@ -43,7 +43,7 @@ def start(sandbox, package=None):
 
 
 def newest_snapshot(sandbox):
-    with closing(ClusterArchive(settings_of(sandbox), sandbox.bootstrap).open_point_lookup()) as points:
+    with closing(ClusterSource(settings_of(sandbox), sandbox.bootstrap).open_point_lookup()) as points:
         return points.newest_snapshot(0)
 
 
@@ -87,9 +87,9 @@ def test_open_work_of_0_4_0_is_found_from_a_snapshot(sandbox, tmp_path, monkeypa
             assert (gateway.has_skipped, compensator.has_skipped) == (True, True)
 
     def waiting_calls():
-        waiting = CallsNeedingAPerson(ClusterArchive(settings_of(sandbox), sandbox.bootstrap))
+        waiting = EscalatedCalls(ClusterSource(settings_of(sandbox), sandbox.bootstrap))
         waiting.refresh()
-        return [story.to_json(bodies=True) for story in waiting.stories]
+        return [story.to_json(bodies=True) for story in waiting.summaries]
 
     with Fleet(tmp_path, **where) as fleet, ThreadPoolExecutor() as pool:
         processor = start(sandbox, package)
@@ -110,13 +110,13 @@ def test_open_work_of_0_4_0_is_found_from_a_snapshot(sandbox, tmp_path, monkeypa
         check_a_step_is_shared(fleet, old, new, "later chat")
 
     with monkeypatch.context() as patched:
-        patched.delattr(escalated_calls, "unfinished_calls")
-        patched.delattr(escalated_calls, "read_stories")
+        patched.delattr(escalated_calls, "read_unfinished_calls")
+        patched.delattr(escalated_calls, "read_summaries")
         from_snapshot = waiting_calls()
-    monkeypatch.setattr(escalated_calls, "read_listed_stories", lambda *_: None)
+    monkeypatch.setattr(escalated_calls, "read_snapshot_escalations", lambda *_: None)
     assert [story["tool"] for story in from_snapshot] == ["seal"]
     assert from_snapshot == waiting_calls()
-    assert prove(ClusterArchive(settings_of(sandbox), sandbox.bootstrap), at_rest=False).findings == []
+    assert prove(ClusterSource(settings_of(sandbox), sandbox.bootstrap), at_rest=False).findings == []
 
 
 def test_a_slow_reader_gets_each_decision_once(sandbox, monkeypatch):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.audit.archive import ClusterArchive, FileArchive
+from epochfence.audit.archive import ClusterSource, FileSource
 from epochfence.audit.export import export
 from epochfence.audit.verify import prove
 from epochfence.errors import UsageError
@@ -21,7 +21,7 @@ def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):
     bootstrap = cluster.bootstrap_servers
     settings = load_settings(bootstrap_servers=bootstrap, topic_prefix=prefix)
     incarnation = used_log(tmp_path / "log", prefix)
-    export(FileArchive(tmp_path / "log"), tmp_path / "export")
+    export(FileSource(tmp_path / "log"), tmp_path / "export")
 
     def stop(words):
         if words == "partition 2: 0 of results":
@@ -42,10 +42,10 @@ def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):
         with pytest.raises(UsageError, match="a processor runs"):
             ClusterImport(settings, bootstrap)
         go_on(settings, incarnation)
-        export(ClusterArchive(settings, bootstrap), tmp_path / "backup")  # while the processor runs
+        export(ClusterSource(settings, bootstrap), tmp_path / "backup")  # while the processor runs
     source = ImportSource(tmp_path / "backup", prefix, lambda words: None)
     import_to_file(source, tmp_path / "restored")
     with FastLog(tmp_path / "restored", prefix=prefix) as log:
         log.calls(["after the restore"])
-    for proof, calls in (prove(ClusterArchive(settings, bootstrap), at_rest=False), 33), (proof_of(log.path), 34):
+    for proof, calls in (prove(ClusterSource(settings, bootstrap), at_rest=False), 33), (proof_of(log.path), 34):
         assert (proof.findings, proof.unverified, proof.counts["calls"]) == ([], [], calls)

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from epochfence.audit import open_cluster
-from epochfence.audit.escalated_calls import CallsNeedingAPerson
-from epochfence.audit.search import find
+from epochfence.audit.escalated_calls import EscalatedCalls
+from epochfence.audit.search import find_calls
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.clients import connect
@@ -23,13 +23,13 @@ def test_an_order_is_found_and_the_waiting_calls_follow_the_log(fenced):
 
     def waiting_ids():
         waiting.refresh()
-        return {story.call_id for story in waiting.stories}
+        return {story.call_id for story in waiting.summaries}
 
     asyncio.run(over_kafka(shop.stage))
     archive = open_cluster(fenced.settings)
-    assert {story.call_id for story in find(archive, "4711").stories} == {shop.RESERVE, shop.CHARGE, shop.KEYED}
+    assert {story.call_id for story in find_calls(archive, "4711").summaries} == {shop.RESERVE, shop.CHARGE, shop.KEYED}
     assert len(read_conversation(archive, shop.CONVERSATION, ALL_TIME)) == 5
-    waiting = CallsNeedingAPerson(archive)
+    waiting = EscalatedCalls(archive)
     until(lambda: waiting_ids() == shop.NEEDING_A_PERSON, "the calls of the start")
     asyncio.run(over_kafka(shop.give_up_a_charge, "new"))
     until(lambda: "new" in waiting_ids(), "the new call")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.audit.archive import FileArchive
+from epochfence.audit.archive import FileSource
 from epochfence.audit.verify import prove
 from epochfence.engine.file.table import table_row
 from epochfence.errors import LogError, UsageError
@@ -19,7 +19,7 @@ from tests.property import test_audit_damage as damages
 from tests.support.logs.memory_archive import DECISIONS, NAMES, PREFIX, TABLE, MemoryArchive, asked_about
 
 
-def as_file(archive: MemoryArchive, path: Path) -> FileArchive:
+def as_file(archive: MemoryArchive, path: Path) -> FileSource:
     """The same topics in a file of one partition."""
     decoder = OutputDecoder(archive.lookup)
     with LogFile(path, writable=True, prefix=PREFIX) as log, log.transaction():
@@ -32,7 +32,7 @@ def as_file(archive: MemoryArchive, path: Path) -> FileArchive:
             assert key is not None
             rows, gone = ([table_row(key, value, decoder)], []) if value is not None else ([], [key])
             log.write_table(0, timestamp_ms, rows, gone)
-    return FileArchive(path)
+    return FileSource(path)
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.audit.export_reading import ExportSource
 from epochfence.engine.closed_calls_on_disk import is_late
 from epochfence.engine.fused.calls import CASES
 from epochfence.engine.fused.path import KNOWN_RULES
@@ -288,7 +288,7 @@ def test_the_vectors() -> None:
 
 @pytest.mark.parametrize("history", HISTORIES, ids=lambda path: path.name)
 def test_the_inputs_of_an_old_history(history: Path) -> None:
-    archive = DirectoryArchive(history)
+    archive = ExportSource(history)
     fused = 0
     for number in archive.partitions:
         log, topics = archive.partition(number), archive.facts.input_topics

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from epochfence.audit.export_manifest import read_manifest
-from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.audit.export_reading import ExportSource
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import FindingKind
 from epochfence.log.interface import LogRecord
@@ -39,7 +39,7 @@ def test_there_are_histories() -> None:
 @every_history
 def test_a_golden_history_is_verified_as_on_the_day_when_it_was_recorded(history: Path) -> None:
     expected = json.loads((history / "expected.json").read_text())
-    said = prove(DirectoryArchive(history)).to_json()
+    said = prove(ExportSource(history)).to_json()
     assert said["findings"] == []
     # What is said about it may be worded better one day; what it is may not change.
     for name in ("holds", "complete", "counts", "refolded", "table_calls", "undecided", "out_of_broker_order", "chain"):
@@ -55,7 +55,7 @@ def test_a_golden_history_says_its_rules_version(history: Path) -> None:
 @pytest.mark.parametrize("name", ["every-row", "incident"])
 def test_a_log_that_the_first_version_wrote_goes_on_here(name: str, rules_version: int) -> None:
     archive = MemoryArchive.continuing(
-        DirectoryArchive(GOLDEN / f"rules-1-{name}"), Parameters(rules_version=rules_version)
+        ExportSource(GOLDEN / f"rules-1-{name}"), Parameters(rules_version=rules_version)
     )
     before = len(archive.decisions())
     opened = call(call_id="new", occurred_at_ms=archive.now_ms, labels={"order": "4711"})
@@ -77,7 +77,7 @@ def test_a_log_that_the_first_version_wrote_goes_on_here(name: str, rules_versio
 
 @pytest.mark.parametrize("name", ["rules-1-every-row", "rules-2-every-row"])
 def test_the_golden_history_of_every_row_has_every_row_and_every_reason_of_a_sender(name: str) -> None:
-    archive = DirectoryArchive(GOLDEN / name)
+    archive = ExportSource(GOLDEN / name)
     history, facts = archive.partition(0), archive.facts
     decoders = dict(zip(facts.input_topics, event_decoders(archive.lookup), strict=True))
     inputs = {
@@ -207,7 +207,7 @@ def test_damage_is_found_by_its_kind(kind: FindingKind, tmp_path: Path) -> None:
     directory = tmp_path / "incident"
     shutil.copytree(GOLDEN / "rules-1-incident", directory)
     DAMAGE[kind](directory)
-    proof = prove(DirectoryArchive(directory))
+    proof = prove(ExportSource(directory))
     assert kind in proof.findings_by_kind
     assert (proof.contradiction is None) is (kind is K.ANSWERED_EARLY)
 
@@ -217,6 +217,4 @@ def test_a_rewritten_copy_without_damage_is_still_sound(tmp_path: Path) -> None:
     shutil.copytree(GOLDEN / "rules-1-incident", directory)
     for topic in ("decisions", "results", "epoch-table"):
         rewrite(directory, topic, lambda records: None)
-    assert (
-        prove(DirectoryArchive(directory)).to_json() == prove(DirectoryArchive(GOLDEN / "rules-1-incident")).to_json()
-    )
+    assert prove(ExportSource(directory)).to_json() == prove(ExportSource(GOLDEN / "rules-1-incident")).to_json()

@@ -10,7 +10,7 @@ import pytest
 
 from epochfence.agents import Fence, fenced
 from epochfence.audit import export_files, open_export
-from epochfence.audit.archive import FileArchive
+from epochfence.audit.archive import FileSource
 from epochfence.audit.verify import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.connections import file_reading
@@ -109,7 +109,7 @@ def test_a_run_that_is_stopped_after_any_order_loses_nothing(path, tmp_path, mon
     assert_verified_part(open_export(tmp_path / "archive"))
     shutil.rmtree(tmp_path / "archive" / "000001")
     assert_verified_part(whole(path))
-    assert_verified_part(FileArchive(path))
+    assert_verified_part(FileSource(path))
 
 
 def assert_verified_part(archive):
@@ -223,7 +223,7 @@ def test_a_damaged_segment_deletes_nothing(path, tmp_path):
         file.write_bytes(file.read_bytes()[:-40] + bytes(40))
         with pytest.raises(LogError, match="was changed"):
             log.archive(tmp_path / "archive", 5)
-    assert_verified(FileArchive(path))
+    assert_verified(FileSource(path))
 
 
 def test_a_wrong_folder_or_age_is_refused(path, tmp_path):
@@ -293,7 +293,7 @@ def test_a_full_disk_deletes_nothing_and_leaves_nothing(path, tmp_path, monkeypa
         log.calls(OLD)
         log.now_ms += 50 * DAY_MS
         with monkeypatch.context() as patch, pytest.raises(UsageError, match="No space left"):  # noqa: PT012
-            patch.setattr(export_files.ContainerWriter, "end", full)
+            patch.setattr(export_files.ContainerWriter, "finish", full)
             log.archive(tmp_path / "archive", 5)
         assert list((tmp_path / "archive").iterdir()) == []
         assert log.archive(tmp_path / "archive", 5).decisions == 2 * len(OLD)

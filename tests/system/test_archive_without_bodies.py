@@ -13,7 +13,7 @@ import pytest
 from epochfence.audit import open_export
 from epochfence.audit.erasure import ERASED
 from epochfence.audit.export import export
-from epochfence.audit.export_reading import segments_in
+from epochfence.audit.export_reading import list_segments
 from epochfence.clients import Compensator, FileJournal, MemoryJournal, Planner, ToolGateway, connect
 from epochfence.clients.journal.interfaces import Done
 from epochfence.errors import ClusterError
@@ -101,7 +101,7 @@ def test_earlier_segments_lose_only_the_bodies_of_that_age(path, tmp_path, monke
         assert len(list(folder.iterdir())) == 2
         for days, left in (250, ["second", "third"]), (150, ["third"]), (250, ["third"]), (30, []):
             log.archive(folder, days, without_bodies=True)
-            assert sorted(folder.iterdir()) == segments_in(folder)
+            assert sorted(folder.iterdir()) == list_segments(folder)
             archive = open_export(folder)
             assert [one for one in ("first", "second", "third") if has(archive, f"body of {one}".encode())] == left
             assert_verified_without_bodies(whole(path))
@@ -143,7 +143,7 @@ def test_a_lost_segment_between_erased_ones_is_found(path, tmp_path):
             personal_calls(log, name)
             log.now_ms += 10 * DAY_MS
             log.archive(tmp_path / "archive", 5, without_bodies=True)
-    shutil.rmtree(segments_in(tmp_path / "archive")[1])
+    shutil.rmtree(list_segments(tmp_path / "archive")[1])
     assert run_verb("audit", "verify", "--log", f"file:{path}").returncode == 4
 
 

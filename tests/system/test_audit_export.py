@@ -23,8 +23,8 @@ from epochfence.audit import export_files
 from epochfence.audit.archive import Extent
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
-from epochfence.audit.export_reading import DirectoryArchive
-from epochfence.audit.verify import begin_proof, prove, prove_in
+from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.verify import create_proof, prove, verify_in_parallel
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LogRecord
 from epochfence.protocol.admission import Parameters
@@ -89,7 +89,7 @@ def test_every_record_comes_back_byte_for_byte(tmp_path: Path) -> None:
     archive, _ = odd_log()
     archive.topics[NAMES[2]] += [LogRecord(50, 5, None, None), LogRecord(60, 6, b"", b"")]
     export(archive, tmp_path / "x")
-    files = DirectoryArchive(tmp_path / "x")
+    files = ExportSource(tmp_path / "x")
     for topic in ALL_TOPICS:
         assert records_of(files, topic) == records_of(archive, topic)
         assert files.partition(0).bounds(topic) == archive.bounds(topic)
@@ -122,7 +122,7 @@ def test_values_of_other_writers_are_decoded_beside_their_own_bytes(tmp_path: Pa
 def test_an_export_has_the_schemas_of_the_registry(tmp_path: Path) -> None:
     archive, registry = odd_log()
     export(archive, tmp_path / "x")
-    files = DirectoryArchive(tmp_path / "x")
+    files = ExportSource(tmp_path / "x")
     assert json.loads(files.lookup.by_registry_id(7) or "") == registry.schema
     assert files.lookup.by_registry_id(8) is None
     assert json.loads(files.lookup.by_fingerprint(fingerprint(registry.schema)) or "") == registry.schema
@@ -162,7 +162,7 @@ def test_a_container_is_what_the_library_writes_but_for_its_sync_marker(tmp_path
         writer = export_files.ContainerWriter(file, schema)
         for _ in range(3):
             writer.append(b"\2")
-        written = writer.end()
+        written = writer.finish()
     data = ours.read_bytes()
     assert (written.records, written.size_bytes) == (3, len(data))
     assert written.sha256 == hashlib.sha256(data).hexdigest()
@@ -177,9 +177,9 @@ def test_a_long_file_is_read_from_anywhere(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(export_files, "_BLOCK_BYTES", 2_000)
     archive = GeneratedArchive(1, 300)
     export(archive, tmp_path / "x")
-    history = DirectoryArchive(tmp_path / "x").partition(0)
+    history = ExportSource(tmp_path / "x").partition(0)
     blocks = list(
-        export_files.ContainerReader(tmp_path / "x" / "decisions" / "0.avro").blocks(0 + _first(tmp_path / "x"))
+        export_files.ContainerReader(tmp_path / "x" / "decisions" / "0.avro").read_blocks(0 + _first(tmp_path / "x"))
     )
     assert len(blocks) > 20
     for start, end in [(200, 210), (0, 3), (399, 401), (100, 300), (150, 160), (5, 5), (0, 10**6)]:
@@ -188,18 +188,18 @@ def test_a_long_file_is_read_from_anywhere(tmp_path: Path, monkeypatch: pytest.M
 
 
 def _first(directory: Path) -> int:
-    return export_files.ContainerReader(directory / "decisions" / "0.avro").first_block
+    return export_files.ContainerReader(directory / "decisions" / "0.avro").first_block_position
 
 
 # ---- ranges -----------------------------------------------------------------------------------------------------
 
 
-def exported(archive: Any, directory: Path, **asked: int) -> DirectoryArchive:
+def exported(archive: Any, directory: Path, **asked: int) -> ExportSource:
     export(archive, directory, RequestedRange(**asked))
-    return DirectoryArchive(directory)
+    return ExportSource(directory)
 
 
-def range_of(files: DirectoryArchive) -> Bounds:
+def range_of(files: ExportSource) -> Bounds:
     return files.partition(0).bounds(DECISIONS)
 
 
@@ -230,7 +230,7 @@ def test_a_range_begins_and_ends_with_a_transaction(tmp_path: Path) -> None:
     assert range_of(exported(archive, tmp_path / "c", partition=0, from_offset=4, to_offset=5)) == (3, 5)
     assert range_of(exported(archive, tmp_path / "d", partition=0, from_offset=5)) == (5, 6)
     assert range_of(exported(archive, tmp_path / "e", partition=0, from_offset=17)) == (6, 6)
-    assert prove(DirectoryArchive(tmp_path / "e")).holds
+    assert prove(ExportSource(tmp_path / "e")).holds
 
 
 def test_a_range_by_time(tmp_path: Path) -> None:
@@ -587,7 +587,7 @@ def test_a_container_that_is_damaged_is_refused_without_its_hash_too(
     path = tmp_path / "x" / "decisions" / "0.avro"
     damage(path)
     with pytest.raises(LogError, match=r"0\.avro: its "):
-        list(export_files.ContainerReader(path).blocks(_first(tmp_path / "x")))
+        list(export_files.ContainerReader(path).read_blocks(_first(tmp_path / "x")))
 
 
 def test_any_flipped_bit_of_a_file_is_noticed(tmp_path: Path) -> None:
@@ -597,9 +597,9 @@ def test_any_flipped_bit_of_a_file_is_noticed(tmp_path: Path) -> None:
         for place in range(0, len(whole), 97):
             path.write_bytes(whole[:place] + bytes([whole[place] ^ 4]) + whole[place + 1 :])
             with pytest.raises(LogError, match="was changed"):
-                prove(DirectoryArchive(tmp_path / "x"))
+                prove(ExportSource(tmp_path / "x"))
         path.write_bytes(whole)
-    assert prove(DirectoryArchive(tmp_path / "x")).complete
+    assert prove(ExportSource(tmp_path / "x")).complete
 
 
 def test_a_partition_that_was_not_exported(audit: Audit, tmp_path: Path) -> None:
@@ -623,39 +623,39 @@ def test_parameters_that_change_within_a_range_are_followed(tmp_path: Path) -> N
 def test_several_processes_find_what_one_finds(tmp_path: Path) -> None:
     export(ghost_write(), tmp_path / "damaged")
     rewrite(tmp_path / "damaged", "results", lambda records: records.pop())
-    files, again = DirectoryArchive(tmp_path / "damaged"), partial(DirectoryArchive, tmp_path / "damaged")
+    files, again = ExportSource(tmp_path / "damaged"), partial(ExportSource, tmp_path / "damaged")
     heard: list[tuple[int, int, int]] = []
     alone = prove(files, at_rest=False)
     assert alone.findings
-    assert prove_in(2, files, again, [0], lambda *said: heard.append(said)) == alone
-    twice = prove_in(2, files, again, [0, 0], lambda *said: heard.append(said))
+    assert verify_in_parallel(2, files, again, [0], lambda *said: heard.append(said)) == alone
+    twice = verify_in_parallel(2, files, again, [0, 0], lambda *said: heard.append(said))
     assert twice.counts == {name: 2 * count for name, count in alone.counts.items()}
     assert twice.findings == alone.findings * 2
     assert twice.contradiction == alone.contradiction
     assert heard == [(0, 1, 1), (0, 1, 2), (0, 2, 2)]
     rewrite(tmp_path / "damaged", "decisions", lambda records: records.reverse())
     with pytest.raises(LogError, match="out of order"):
-        prove_in(2, DirectoryArchive(tmp_path / "damaged"), again, [0], lambda *said: None)
+        verify_in_parallel(2, ExportSource(tmp_path / "damaged"), again, [0], lambda *said: None)
 
 
 def test_a_worker_that_was_killed_is_a_sentence_that_says_what_to_do() -> None:
     killed = partial(signal.raise_signal, signal.SIGKILL)
     with pytest.raises(EpochfenceError, match=r"was killed.* use fewer --workers, or more memory"):
-        prove_in(2, ghost_write(), killed, [0, 0], lambda *said: None)  # type: ignore[arg-type]
+        verify_in_parallel(2, ghost_write(), killed, [0, 0], lambda *said: None)  # type: ignore[arg-type]
 
 
 def test_partitions_that_the_topics_had_and_the_files_have_not_are_named(audit: Audit, tmp_path: Path) -> None:
     archive = MemoryArchive(partition_count=3)
     archive.say(call(occurred_at_ms=archive.now_ms))
     assert audit("export", tmp_path / "x", "--partition", "0", archive=archive).code == 0
-    proof = prove(DirectoryArchive(tmp_path / "x"))
+    proof = prove(ExportSource(tmp_path / "x"))
     assert not proof.complete
     told = "of the 3 partitions of m.decisions these are missing: 1, 2"
     assert told in proof.unverified
-    alone = prove_in(
+    alone = verify_in_parallel(
         2,
-        DirectoryArchive(tmp_path / "x"),
-        partial(DirectoryArchive, tmp_path / "x"),
+        ExportSource(tmp_path / "x"),
+        partial(ExportSource, tmp_path / "x"),
         [0],
         lambda *said: None,
     )
@@ -668,7 +668,7 @@ def test_partitions_that_the_topics_had_and_the_files_have_not_are_named(audit: 
 def test_many_partitions_that_are_not_there_are_told_in_few_words() -> None:
     archive = MemoryArchive(partition_count=1_000)
     archive.partitions = {number: Extent() for number in (1, 4)}
-    assert begin_proof(archive).unverified[0].endswith("these are missing: 0, 2, 3, 5 to 999")
+    assert create_proof(archive).unverified[0].endswith("these are missing: 0, 2, 3, 5 to 999")
 
 
 def _no_partition(manifest: dict[str, Any]) -> None:

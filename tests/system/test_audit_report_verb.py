@@ -14,8 +14,8 @@ import pytest
 from rich.cells import cell_len
 
 from epochfence import Fence, fenced
-from epochfence.audit.archive import FileArchive
-from epochfence.audit.render.report import SHOWN, file_name, report_page, write_pages
+from epochfence.audit.archive import FileSource
+from epochfence.audit.render.report import MAX_CALLS_PER_LIST, render_report_page, to_timeline_file_name, write_pages
 from epochfence.audit.report import make_report
 from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.stories.sentences import shell_word
@@ -119,7 +119,7 @@ def test_findings_that_may_cost_money_come_first_with_their_remedy(tell: Tell) -
     told = " ".join(lines)
     assert "1 call of charge had a success after the OK of the compensator pay-1, although orphans=REPORT" in told
     assert "open calls of charge with orphans=COMPENSATE" in told
-    page = Parsed(report_page(make_report(late_charge()), {}))
+    page = Parsed(render_report_page(make_report(late_charge()), {}))
     assert page.text.index("1 call of charge has an effect that may still stand.") < page.text.index("Over time")
     assert any("the OK of the compensator pay-1" in text for text in page.text)
 
@@ -211,7 +211,7 @@ def test_a_page_with_a_timeline_for_each_call_that_it_names(tell: Tell, tmp_path
     parsed = Parsed(file.read_text("utf-8"))
     links = {address["href"] for address in parsed.of("a")}
     assert {unquote(link or "") for link in links} == {
-        f"incident-timelines/{file_name(one)}" for one in ("7", "e", "d")
+        f"incident-timelines/{to_timeline_file_name(one)}" for one in ("7", "e", "d")
     }
     for link in links:
         timeline = Parsed((tmp_path / unquote(link or "")).read_text("utf-8"))
@@ -261,7 +261,7 @@ def test_a_file_that_cannot_be_written_is_wrong_use(tell: Tell, tmp_path: Path) 
 
 
 def test_the_page_says_the_numbers(tmp_path: Path) -> None:
-    text = report_page(make_report(incident()), {})
+    text = render_report_page(make_report(incident()), {})
     parsed = Parsed(text)
     tiles = re.findall(r"<li(?: class=\"alarm\")?><b>(\d+)</b>([^<]+)</li>", text)
     assert tiles == [
@@ -287,7 +287,7 @@ def test_the_page_says_the_numbers(tmp_path: Path) -> None:
 
 def test_the_bars_are_as_high_as_what_they_count() -> None:
     report = make_report(acted_out(2))
-    text = report_page(report, {})
+    text = render_report_page(report, {})
     chart = text.split('aria-label="Decisions by verdict"')[1].split("</svg>")[0]
     groups = chart.split("<g>")[1:]
     full = max(counts.total() for _, counts in report.over_time)
@@ -300,17 +300,17 @@ def test_the_bars_are_as_high_as_what_they_count() -> None:
 
 
 def test_a_page_of_nothing() -> None:
-    parsed = Parsed(report_page(make_report(MemoryArchive()), {}))
+    parsed = Parsed(render_report_page(make_report(MemoryArchive()), {}))
     assert "Nothing was decided in this range." in parsed.text
     assert parsed.text.count("None.") == 7
 
 
 def test_of_many_calls_the_page_has_the_first_and_says_so(tmp_path: Path) -> None:
     archive = MemoryArchive()
-    for number in range(SHOWN + 2):
+    for number in range(MAX_CALLS_PER_LIST + 2):
         archive.say(result(1, call_id=f"u{number}"))  # an effect of a call that nobody knows
     count = write_pages(archive, make_report(archive), tmp_path / "r.html")
-    assert count == SHOWN
+    assert count == MAX_CALLS_PER_LIST
     assert "2 more are in --json." in (tmp_path / "r.html").read_text("utf-8")
 
 
@@ -343,7 +343,7 @@ _LOOKS = """() => {
 
 @pytest.mark.parametrize("width", [1280, 500])
 def test_in_a_real_browser_it_fits_and_nothing_foreign_runs(tmp_path: Path, width: int) -> None:
-    text = report_page(make_report(incident(EVIL_ID, EVIL)), {EVIL_ID: "x.html"})
+    text = render_report_page(make_report(incident(EVIL_ID, EVIL)), {EVIL_ID: "x.html"})
     with tab(width) as shown:
         show(shown, tmp_path, without_policy(text))
         assert shown.evaluate(_LOOKS) == {
@@ -363,7 +363,7 @@ def test_the_report_of_a_file_names_it_and_no_broker(tmp_path):
 
     with Fence.start([book], connection=f"file:{tmp_path}/shop.epochfence"):
         book(1)
-    archive = FileArchive(tmp_path / "shop.epochfence")
+    archive = FileSource(tmp_path / "shop.epochfence")
     assert write_pages(archive, make_report(archive), tmp_path / "report.html") == 1
     assert "Incident report of shop.epochfence<" in (tmp_path / "report.html").read_text()
     assert [page for page in tmp_path.rglob("*.html") if "broker" in page.read_text()] == []

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.audit.archive import FileArchive, read_inputs
+from epochfence.audit.archive import FileSource, read_inputs
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.function_runner import ToolRun
 from tests.support.logs.file_log import address, end_processors, proof_of, run
@@ -52,7 +52,7 @@ def test_killed_before_any_line_nothing_is_lost_and_nothing_done_twice(lives: Fo
     assert set(ran.values()) == {1}
     proof = proof_of(path)
     assert proof.holds, proof.findings
-    archive = FileArchive(path)
+    archive = FileSource(path)
     said = Counter(
         (one.topic, one.event.event_id)
         for number in archive.partitions

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.audit.archive import FileArchive
+from epochfence.audit.archive import FileSource
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
 from epochfence.errors import LogError, UsageError
@@ -19,7 +19,7 @@ from tests.support.processes.verbs import run_verb
 def backup(tmp_path_factory):
     folder = tmp_path_factory.mktemp("old")
     incarnation = used_log(folder / "log")
-    export(FileArchive(folder / "log"), folder / "export")
+    export(FileSource(folder / "log"), folder / "export")
     return folder, incarnation
 
 
@@ -61,14 +61,14 @@ def test_a_stopped_import_leaves_no_log_and_can_be_repeated(backup, tmp_path):
     "asked", [RequestedRange(partition=1), RequestedRange(until_ms=1 << 50), RequestedRange(since_ms=1 << 50)]
 )
 def test_a_part_of_a_log_is_refused(backup, tmp_path, asked):
-    export(FileArchive(backup[0] / "log"), tmp_path / "part", asked)
+    export(FileSource(backup[0] / "log"), tmp_path / "part", asked)
     with pytest.raises(UsageError, match="is not a whole log"):
         restore(tmp_path / "part", tmp_path / "new")
     assert not (tmp_path / "new").exists()
 
 
 def test_a_damaged_export_is_refused(backup, tmp_path):
-    export(FileArchive(backup[0] / "log"), tmp_path / "export")
+    export(FileSource(backup[0] / "log"), tmp_path / "export")
     file = tmp_path / "export" / "results" / "3.avro"
     file.write_bytes(file.read_bytes()[:-40] + bytes(40))
     with pytest.raises(LogError, match="was changed"):

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from epochfence.agents import NotDone, fenced, is_refusal
-from epochfence.audit.search import find
+from epochfence.audit.search import find_calls
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
 from epochfence.clients.tool_errors.messages import reason_of
@@ -156,7 +156,7 @@ async def test_an_ordinary_day_has_no_false_alert_and_no_wait(shop, backend, in_
     assert isinstance(await shop.ask(fence, place, 99), NotDone)
     await asyncio.sleep(300)
     assert len(alerts) == 1
-    assert not find(shop.cluster, TOKEN).stories
+    assert not find_calls(shop.cluster, TOKEN).summaries
 
 
 def test_a_frameworks_wrapper_around_a_timeout_is_not_the_authors_word():

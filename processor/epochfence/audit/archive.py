@@ -13,7 +13,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
-from epochfence.audit.time_ranges import ALL_TIME, TimeRange, bounds_in
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.audit.verify_findings import ChainHead
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.archived import FOLDER_NOTE, checkpoint_note
@@ -39,7 +39,7 @@ from epochfence.wire.codec import FRAME_BYTES, EventDecoder, OutputDecoder, Sche
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 
-_NEAR: Final = 2_000
+_MAX_FETCH_GAP: Final = 2_000
 """On a cluster, records at most this many offsets apart are fetched in one read."""
 
 
@@ -79,42 +79,44 @@ class Archive(Protocol):
         """Return a reader for the committed records of one partition."""
 
 
-class ClusterArchive:
+class ClusterSource:
     """An `Archive` backed by Kafka. Reads poll `should_stop`, and raise `Stopped` once it returns True."""
 
-    def __init__(self, settings: Settings, bootstrap: str, stop: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, settings: Settings, bootstrap: str, should_stop: Callable[[], bool] = lambda: False) -> None:
         """Raises UsageError if a topic is missing, ClusterError if the cluster is unreachable."""
         self._admin = open_admin(settings, bootstrap)
-        self._reader = reader_config(settings, bootstrap)
-        self._stop = stop
+        self._reader_config = reader_config(settings, bootstrap)
+        self._should_stop = should_stop
         self._settings = settings
         self._bootstrap = bootstrap
         self.prefix = settings.topic_prefix
-        self.facts = topic_facts(self._admin, self._reader, settings.topic_prefix)
-        self.partitions: Mapping[int, Extent] = all_partitions(self.facts)
+        self.facts = topic_facts(self._admin, self._reader_config, settings.topic_prefix)
+        self.partitions: Mapping[int, Extent] = default_extents(self.facts)
         self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self._admin)
 
     def partition(self, number: int) -> PartitionHistory:
-        return KafkaHistory(number, self._admin, self._reader, self._stop)
+        return KafkaHistory(number, self._admin, self._reader_config, self._should_stop)
 
     def open_point_lookup(self) -> PointLookup:
         """Open a random-access reader for decisions. The caller must close it."""
         return PointLookup(self._settings, self._bootstrap, self.facts, self.lookup, self._admin)
 
-    def stray_records(self) -> list[StrayRecords]:
+    def fetch_stray_records(self) -> list[StrayRecords]:
         """Return the non-empty input partitions that were added after the partition count was pinned."""
         return stray_records(self._admin, self.facts)
 
     @property
-    def archive_folder(self) -> Path | None:
+    def archive_directory(self) -> Path | None:
         """Where `epochfence archive` moved the old records, or None if no decision was archived."""
-        is_cut = any(self.partition(number).bounds(self.facts.decisions_topic).earliest for number in self.partitions)
-        if not is_cut:
+        is_truncated = any(
+            self.partition(partition).bounds(self.facts.decisions_topic).earliest for partition in self.partitions
+        )
+        if not is_truncated:
             return None
-        return noted_folder(self._admin, self._reader, self.facts)
+        return noted_folder(self._admin, self._reader_config, self.facts)
 
 
-class FileArchive:
+class FileSource:
     """An `Archive` backed by a SQLite log file. Not thread-safe."""
 
     def __init__(self, path: Path, prefix: str | None = None) -> None:
@@ -123,134 +125,142 @@ class FileArchive:
         self._log = LogFile(path, prefix=prefix)
         self.prefix, self.facts = self._log.prefix, self._log.facts
         self.lookup: SchemaLookup = FileSchemaLookup(path)
-        self.partitions: Mapping[int, Extent] = {number: self._extent(number) for number in all_partitions(self.facts)}
-        folder = self._log.noted(FOLDER_NOTE)
-        self.archive_folder = None if folder is None else Path(folder)
+        self.partitions: Mapping[int, Extent] = {
+            partition: self._read_extent(partition) for partition in default_extents(self.facts)
+        }
+        directory = self._log.noted(FOLDER_NOTE)
+        self.archive_directory = None if directory is None else Path(directory)
         """Where `epochfence archive` moved the old records, or None."""
 
-    def _extent(self, number: int) -> Extent:
-        noted = self._log.noted(checkpoint_note(number))
-        return Extent(None if noted is None else OutputDecoder(self.lookup).checkpoint(bytes.fromhex(noted)))
+    def _read_extent(self, partition: int) -> Extent:
+        checkpoint_hex = self._log.noted(checkpoint_note(partition))
+        return Extent(
+            None if checkpoint_hex is None else OutputDecoder(self.lookup).checkpoint(bytes.fromhex(checkpoint_hex))
+        )
 
     def partition(self, number: int) -> PartitionHistory:
         return FileHistory(number, self._log)
 
 
-def archive_of(settings: Settings, address: str, stop: Callable[[], bool] = lambda: False) -> Archive:
+def open_source_log(settings: Settings, address: str, should_stop: Callable[[], bool] = lambda: False) -> Archive:
     """Open the log file or cluster at `address`, without its archived records."""
     if is_file(address):
-        return FileArchive(path_of(address), settings.topic_prefix)
-    return ClusterArchive(settings, address, stop)
+        return FileSource(path_of(address), settings.topic_prefix)
+    return ClusterSource(settings, address, should_stop)
 
 
-def all_partitions(facts: TopicFacts) -> Mapping[int, Extent]:
-    return dict.fromkeys(range(facts.partition_count), Extent())
+def default_extents(topic_metadata: TopicFacts) -> Mapping[int, Extent]:
+    return dict.fromkeys(range(topic_metadata.partition_count), Extent())
 
 
-def decision_reader(archive: Archive, number: int) -> DecisionReader:
-    return DecisionReader(archive.partition(number), archive.facts.decisions_topic, OutputDecoder(archive.lookup))
+def create_decision_reader(log: Archive, partition: int) -> DecisionReader:
+    return DecisionReader(log.partition(partition), log.facts.decisions_topic, OutputDecoder(log.lookup))
 
 
-def read_sealed(archive: Archive, number: int, bounds: Bounds) -> SealedRange:
+def read_sealed(log: Archive, partition: int, bounds: Bounds) -> SealedRange:
     """Return the sealed records of `decisions` within `bounds`. Undecodable records are included."""
-    return SealedRange(archive.partition(number), archive.facts.decisions_topic, OutputDecoder(archive.lookup), bounds)
+    return SealedRange(log.partition(partition), log.facts.decisions_topic, OutputDecoder(log.lookup), bounds)
 
 
 def read_records_at(history: PartitionHistory, topic: str, offsets: Iterable[int]) -> Iterator[LogRecord]:
     """Yield the records at these offsets, skipping any that do not exist."""
-    wanted = set(offsets)
-    if not wanted:
+    requested_offsets = set(offsets)
+    if not requested_offsets:
         return
     earliest, end = history.bounds(topic)
-    near = 1 if isinstance(history, SearchableHistory) else _NEAR
-    runs: list[list[int]] = []
-    for offset in sorted(offset for offset in wanted if earliest <= offset < end):
-        if not runs or offset - runs[-1][1] > near:
-            runs.append([offset, offset])
-        runs[-1][1] = offset
-    for first, last in runs:
-        yield from (record for record in history.read(topic, first, last + 1) if record.offset in wanted)
+    max_gap = 1 if isinstance(history, SearchableHistory) else _MAX_FETCH_GAP
+    fetch_ranges: list[list[int]] = []
+    for offset in sorted(offset for offset in requested_offsets if earliest <= offset < end):
+        if not fetch_ranges or offset - fetch_ranges[-1][1] > max_gap:
+            fetch_ranges.append([offset, offset])
+        fetch_ranges[-1][1] = offset
+    for first, last in fetch_ranges:
+        yield from (record for record in history.read(topic, first, last + 1) if record.offset in requested_offsets)
 
 
 # ---- gap detection ---------------------------------------------------------------------------------------------------
 
 
-class Ends(NamedTuple):
+class SeqRange(NamedTuple):
     """The expected seq of the first and the last decision in a range of offsets. None means unknown."""
 
     first: int | None
     last: int | None
 
 
-def known_ends(archive: Archive, number: int, bounds: Bounds) -> Ends:
-    extent = archive.partitions[number]
-    whole = archive.partition(number).bounds(archive.facts.decisions_topic)
+def fetch_expected_seqs(log: Archive, partition: int, bounds: Bounds) -> SeqRange:
+    extent = log.partitions[partition]
+    topic_bounds = log.partition(partition).bounds(log.facts.decisions_topic)
     first = None
-    if bounds.earliest <= whole.earliest:
+    if bounds.earliest <= topic_bounds.earliest:
         if extent.begins_after is not None:
             first = extent.begins_after.seq + 1
-        elif whole.earliest == 0:
+        elif topic_bounds.earliest == 0:
             # The topic was never truncated.
             first = 1
-    last = None if extent.ends_at is None or bounds.high_watermark < whole.high_watermark else extent.ends_at.seq
-    return Ends(first, last)
+    last = None if extent.ends_at is None or bounds.high_watermark < topic_bounds.high_watermark else extent.ends_at.seq
+    return SeqRange(first, last)
 
 
 class MissingDecision(NamedTuple):
     """A decision that is missing or cannot be read. It is at `offset` or before it."""
 
     offset: int
-    words: str
+    description: str
 
 
-class LastGap:
+class GapDetector:
     """Finds the last gap in a range of decisions. For speed, it parses only their seq and call_id."""
 
-    def __init__(self, archive: Archive, number: int, bounds: Bounds) -> None:
-        self._ends = known_ends(archive, number, bounds)
-        self._expected = self._ends.first
-        self._decoder = OutputDecoder(archive.lookup)
-        self._frame = frame("decision")
-        self.found: MissingDecision | None = None
+    def __init__(self, log: Archive, partition: int, bounds: Bounds) -> None:
+        self._seq_range = fetch_expected_seqs(log, partition, bounds)
+        self._next_seq = self._seq_range.first
+        self._decoder = OutputDecoder(log.lookup)
+        self._header = frame("decision")
+        self.last_gap: MissingDecision | None = None
 
-    def see(self, record: LogRecord) -> None:
-        seq = self._seq(record)
+    def add(self, record: LogRecord) -> None:
+        seq = self._parse_seq(record)
         if seq is None:
-            self.found = MissingDecision(record.offset, f"the record at offset {record.offset} is no decision")
-            self._expected = None
-        elif self._expected is not None and seq != self._expected:
-            self.found = MissingDecision(
-                record.offset, f"offset {record.offset} has seq {seq}, where {self._expected} should be"
+            self.last_gap = MissingDecision(record.offset, f"the record at offset {record.offset} is no decision")
+            self._next_seq = None
+        elif self._next_seq is not None and seq != self._next_seq:
+            self.last_gap = MissingDecision(
+                record.offset, f"offset {record.offset} has seq {seq}, where {self._next_seq} should be"
             )
         if seq is not None:
-            self._expected = seq + 1
+            self._next_seq = seq + 1
 
-    def end(self, cut_off: int | None) -> None:
+    def finish(self, first_missing_seq: int | None) -> None:
         """Check for a gap after the last record, which gets the sentinel offset 2**63.
 
         `first_missing_seq` is set if a gap has invalidated all later decisions.
         """
-        if cut_off is not None:
-            self.found = MissingDecision(2**63, f"seq {cut_off} is missing, and nothing after it counts")
-        elif self._ends.last is not None and self._expected is not None and self._expected != self._ends.last + 1:
-            words = f"the log ends with seq {self._expected - 1}, and ended with {self._ends.last} when it was exported"
-            self.found = MissingDecision(2**63, words)
+        if first_missing_seq is not None:
+            self.last_gap = MissingDecision(2**63, f"seq {first_missing_seq} is missing, and nothing after it counts")
+        elif (
+            self._seq_range.last is not None
+            and self._next_seq is not None
+            and self._next_seq != self._seq_range.last + 1
+        ):
+            description = f"the log ends with seq {self._next_seq - 1}, and ended with {self._seq_range.last} when it was exported"
+            self.last_gap = MissingDecision(2**63, description)
 
-    def _seq(self, record: LogRecord) -> int | None:
+    def _parse_seq(self, record: LogRecord) -> int | None:
         """Return the record's seq, or None if it is not a decision or its key differs from its call_id."""
         value = record.value or b""
         try:
-            if not value.startswith(self._frame):
+            if not value.startswith(self._header):
                 decision = self._decoder.decision(value)
                 if decision.call_id.encode() != record.key:
                     return None
                 return decision.seq
             # In the current schema, the value starts with seq and call_id.
-            seq, i = read_long(value, FRAME_BYTES)
-            length, i = read_length(value, i)
+            seq, position = read_long(value, FRAME_BYTES)
+            length, position = read_length(value, position)
         except (DecodeError, IndexError):
             return None
-        if value[i : i + length] != record.key:
+        if value[position : position + length] != record.key:
             return None
         return seq
 
@@ -286,40 +296,40 @@ def read_decisions(archive: Archive, partition: int, within: TimeRange = ALL_TIM
     version, and ClusterError if the cluster is unreachable.
     """
     topic = archive.facts.decisions_topic
-    bounds = bounds_in(archive.partition(partition), topic, within)
+    bounds = fetch_offset_bounds(archive.partition(partition), topic, within)
     return read_decisions_in(archive, partition, bounds)
 
 
-def read_decisions_in(archive: Archive, partition: int, bounds: Bounds) -> Iterator[Decided]:
+def read_decisions_in(log: Archive, partition: int, bounds: Bounds) -> Iterator[Decided]:
     """Like `read_decisions`, but for a range of offsets."""
-    topic = archive.facts.decisions_topic
-    ends = known_ends(archive, partition, bounds)
-    previous = None if ends.first is None else ends.first - 1
-    decoder = OutputDecoder(archive.lookup)
-    sealed = read_sealed(archive, partition, bounds)
+    topic = log.facts.decisions_topic
+    expected_seqs = fetch_expected_seqs(log, partition, bounds)
+    previous_seq = None if expected_seqs.first is None else expected_seqs.first - 1
+    decoder = OutputDecoder(log.lookup)
+    sealed = read_sealed(log, partition, bounds)
     for record in sealed:
         logged = logged_decision(record, decoder)
-        decision = believed(logged, topic, partition)
-        if previous is not None and decision.seq != previous + 1:
+        decision = require_decision(logged, topic, partition)
+        if previous_seq is not None and decision.seq != previous_seq + 1:
             raise LogError(
-                f"{topic}[{partition}]@{logged.offset} has seq {decision.seq}, where {previous + 1} should be: the log "
+                f"{topic}[{partition}]@{logged.offset} has seq {decision.seq}, where {previous_seq + 1} should be: the log "
                 "is not whole there. `epochfence audit verify` lists all faults"
             )
-        previous = decision.seq
+        previous_seq = decision.seq
         yield Decided(partition, logged.offset, logged.timestamp_ms, decision)
     if sealed.cut_off is not None:
         raise LogError(
             f"{topic}[{partition}]: seq {sealed.cut_off} is missing, and nothing after it counts: the log is not "
             "whole. `epochfence audit verify` lists all faults"
         )
-    if None not in (previous, ends.last) and previous != ends.last:
+    if None not in (previous_seq, expected_seqs.last) and previous_seq != expected_seqs.last:
         raise LogError(
-            f"{topic}[{partition}] ends with seq {previous}, and ended with seq {ends.last} when it was exported: it "
+            f"{topic}[{partition}] ends with seq {previous_seq}, and ended with seq {expected_seqs.last} when it was exported: it "
             "is not whole. `epochfence audit verify` lists all faults"
         )
 
 
-def believed(logged: LoggedDecision, topic: str, partition: int) -> Decision:
+def require_decision(logged: LoggedDecision, topic: str, partition: int) -> Decision:
     """Return the decoded decision. Raises LogError if the record is invalid, UsageError for a newer rules version."""
     decision = logged.decision
     if decision is None:
@@ -343,13 +353,15 @@ def read_inputs(archive: Archive, partition: int, within: TimeRange = ALL_TIME) 
     """
     decoders = event_decoders(archive.lookup)
     topics = zip(archive.facts.input_topics, decoders, strict=True)
-    streams = [_said(archive, partition, topic, decoder, within) for topic, decoder in topics]
-    return heapq.merge(*streams, key=lambda said: said.timestamp_ms)
+    streams = [_read_input_topic(archive, partition, topic, decoder, within) for topic, decoder in topics]
+    return heapq.merge(*streams, key=lambda record: record.timestamp_ms)
 
 
-def _said(archive: Archive, partition: int, topic: str, decoder: EventDecoder, within: TimeRange) -> Iterator[Said]:
-    history = archive.partition(partition)
-    for record in history.read(topic, *bounds_in(history, topic, within)):
+def _read_input_topic(
+    log: Archive, partition: int, topic: str, decoder: EventDecoder, within: TimeRange
+) -> Iterator[Said]:
+    history = log.partition(partition)
+    for record in history.read(topic, *fetch_offset_bounds(history, topic, within)):
         event = decoder(record.key, record.value)
         yield Said(topic, partition, record.offset, record.timestamp_ms, record.key, event)
 
@@ -357,45 +369,49 @@ def _said(archive: Archive, partition: int, topic: str, decoder: EventDecoder, w
 # ---- describing an incomplete log ------------------------------------------------------------------------------------
 
 
-def absent_partitions(archive: Archive) -> str:
-    return _in_words(number for number in range(archive.facts.partition_count) if number not in archive.partitions)
+def format_missing_partitions(log: Archive) -> str:
+    return _format_number_ranges(
+        partition for partition in range(log.facts.partition_count) if partition not in log.partitions
+    )
 
 
-def lacking(archive: Archive, partitions: Iterable[int], within: TimeRange = ALL_TIME) -> list[str]:
+def describe_missing_data(log: Archive, partitions: Iterable[int], within: TimeRange = ALL_TIME) -> list[str]:
     """Describe what is missing from the requested range: whole partitions, or their first or last decisions.
 
     Raises UsageError for an unknown partition, ClusterError if the cluster is unreachable.
     """
-    topic = archive.facts.decisions_topic
-    numbers = sorted(partitions)
-    log_starts = {number: archive.partition(number).bounds(topic).earliest for number in numbers}
-    extents = {number: archive.partitions[number] for number in numbers}
-    absent = ""
-    if numbers == sorted(archive.partitions):
-        absent = absent_partitions(archive)
-    begun = _in_words(n for n in numbers if extents[n].begins_after is not None or log_starts[n] > 0)
-    ended = _in_words(n for n in numbers if not extents[n].has_table)
-    words = []
-    if absent:
-        words.append(f"partitions {absent} are missing")
-    if begun and within.since_ms is None:
-        words.append(f"the first decisions of partitions {begun} are missing")
-    if ended and within.until_ms is None:
-        words.append(f"the last decisions of partitions {ended} are missing")
-    return words
+    topic = log.facts.decisions_topic
+    sorted_partitions = sorted(partitions)
+    log_starts = {partition: log.partition(partition).bounds(topic).earliest for partition in sorted_partitions}
+    extents = {partition: log.partitions[partition] for partition in sorted_partitions}
+    missing_partitions = ""
+    if sorted_partitions == sorted(log.partitions):
+        missing_partitions = format_missing_partitions(log)
+    missing_start = _format_number_ranges(
+        p for p in sorted_partitions if extents[p].begins_after is not None or log_starts[p] > 0
+    )
+    missing_end = _format_number_ranges(p for p in sorted_partitions if not extents[p].has_table)
+    descriptions = []
+    if missing_partitions:
+        descriptions.append(f"partitions {missing_partitions} are missing")
+    if missing_start and within.since_ms is None:
+        descriptions.append(f"the first decisions of partitions {missing_start} are missing")
+    if missing_end and within.until_ms is None:
+        descriptions.append(f"the last decisions of partitions {missing_end} are missing")
+    return descriptions
 
 
-def _in_words(numbers: Iterable[int]) -> str:
+def _format_number_ranges(numbers: Iterable[int]) -> str:
     """Format sorted numbers as `1, 2, 5 to 90`."""
-    words: list[str] = []
+    parts: list[str] = []
     # Consecutive numbers have the same difference between value and index.
     for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
         first, *rest = (number for _, number in run)
         if len(rest) > 1:
-            words.append(f"{first} to {rest[-1]}")
+            parts.append(f"{first} to {rest[-1]}")
         else:
-            words += map(str, (first, *rest))
-    return ", ".join(words)
+            parts += map(str, (first, *rest))
+    return ", ".join(parts)
 
 
 Gap = MissingDecision

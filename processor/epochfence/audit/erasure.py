@@ -12,8 +12,8 @@ from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
 
-from epochfence.audit.archive import Archive, decision_reader
-from epochfence.audit.time_ranges import offset_at
+from epochfence.audit.archive import Archive, create_decision_reader
+from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
 from epochfence.protocol.conventions.remarks import remark_of
 from epochfence.protocol.decisions import Decision
@@ -24,54 +24,59 @@ from epochfence.wire.codec import DecisionEncoder, OutputDecoder, encode_event, 
 ERASED = "(erased)"
 NOT_RECOMPUTED = "were archived without bodies, so their chain and their fold were not computed again"
 """Message fragment that verification uses for erased records."""
-_NO_NAME = PREFIX + ERASED
-_encoder = cache(DecisionEncoder)
+_ERASED_LEDGER_ID = PREFIX + ERASED
+_get_encoder = cache(DecisionEncoder)
 
 
-def is_marked(decision: Decision) -> bool:
+def is_marked_erased(decision: Decision) -> bool:
     """Check for the erasure suffix. A client could forge it, so verification also checks the hash chain."""
     return decision.input.event_id.endswith(ERASED)
 
 
-def _erased_id(event_id: str) -> str:
+def _erase_event_id(event_id: str) -> str:
     """Drop the detail from an id of the form `REASON/NONCE DETAIL`. A call's outcome depends on the reason code."""
-    why = remark_of(event_id).why
-    if why:
+    reason_code = remark_of(event_id).why
+    if reason_code:
         # 33 = the slash and the 32 hex digits of the nonce.
-        return f"{event_id[: len(why) + 33]} {ERASED}"
+        return f"{event_id[: len(reason_code) + 33]} {ERASED}"
     return ERASED
 
 
-def erased_event(event: Event) -> Event:
-    event_id = _erased_id(event.event_id)
+def erase_event(event: Event) -> Event:
+    event_id = _erase_event_id(event.event_id)
     if type(event) is ToolCall:
-        call_id = _NO_NAME if is_request(event) else event.call_id
+        call_id = _ERASED_LEDGER_ID if is_request(event) else event.call_id
         return replace(event, event_id=event_id, call_id=call_id, arguments=None, labels={})
     if type(event) is Timeout:
         return replace(event, event_id=event_id)
     return replace(event, event_id=event_id, payload=None)
 
 
-def erased_decision(decision: Decision) -> Decision:
-    at = replace(decision.input, event_id=_erased_id(decision.input.event_id))
-    sent = decision.dispatch
+def erase_decision(decision: Decision) -> Decision:
+    erased_input = replace(decision.input, event_id=_erase_event_id(decision.input.event_id))
+    dispatch = decision.dispatch
     if is_about_ledger(decision):
         # The payload is a header line with the ledger's state, followed by the entry.
-        numbers = None
+        header_line = None
         if decision.payload is not None:
-            numbers = decision.payload.partition(b"\n")[0] + b"\n"
-        return replace(decision, input=at, call_id=_NO_NAME, payload=numbers)
-    return replace(decision, input=at, payload=None, dispatch=sent and replace(sent, arguments=None, evidence=None))
+            header_line = decision.payload.partition(b"\n")[0] + b"\n"
+        return replace(decision, input=erased_input, call_id=_ERASED_LEDGER_ID, payload=header_line)
+    return replace(
+        decision,
+        input=erased_input,
+        payload=None,
+        dispatch=dispatch and replace(dispatch, arguments=None, evidence=None),
+    )
 
 
-def marked(record: LogRecord, decoder: OutputDecoder) -> LogRecord:
+def mark_erased(record: LogRecord, decoder: OutputDecoder) -> LogRecord:
     """Mark a decision as erased but keep its bodies. Used for a retained ledger entry whose request was erased."""
     decision = decoder.decision(record.value)
-    return _encoded(record, replace(decision, input=replace(decision.input, event_id=ERASED)))
+    return _replace_decision(record, replace(decision, input=replace(decision.input, event_id=ERASED)))
 
 
-def _encoded(record: LogRecord, decision: Decision) -> LogRecord:
-    encoder = _encoder()
+def _replace_decision(record: LogRecord, decision: Decision) -> LogRecord:
+    encoder = _get_encoder()
     body = encoder.body(replace(decision, decided_at_ms=0, checkpoint=None))
     value = encoder.value(body, encoder.tail(decision.decided_at_ms, decision.checkpoint))
     return record._replace(key=decision.call_id.encode(), value=value)
@@ -81,64 +86,68 @@ class _ErasureBounds(NamedTuple):
     """For each topic, the offset below which records are erased."""
 
     offsets: Mapping[str, int]
-    are_all: bool
+    covers_partition: bool
 
 
-class WithoutBodies:
+class ErasedLogView:
     """A view of `source` that erases the transactions before `before_ms` as they are read."""
 
-    def __init__(self, whole: Archive, before_ms: int) -> None:
-        self._whole = whole
-        self.prefix = whole.prefix
-        self.facts = whole.facts
-        self.lookup = whole.lookup
-        self.partitions = whole.partitions
-        self._ends = {number: self._ends_of(number, before_ms) for number in whole.partitions}
-        self.erases_all = all(ends.are_all for ends in self._ends.values())
-        self.erases_any = any(ends.offsets for ends in self._ends.values())
+    def __init__(self, source: Archive, before_ms: int) -> None:
+        self._source = source
+        self.prefix = source.prefix
+        self.facts = source.facts
+        self.lookup = source.lookup
+        self.partitions = source.partitions
+        self._bounds_by_partition = {
+            partition: self._find_erasure_bounds(partition, before_ms) for partition in source.partitions
+        }
+        self.erases_all = all(bounds.covers_partition for bounds in self._bounds_by_partition.values())
+        self.erases_any = any(bounds.offsets for bounds in self._bounds_by_partition.values())
 
-    def _ends_of(self, number: int, before_ms: int) -> _ErasureBounds:
+    def _find_erasure_bounds(self, partition: int, before_ms: int) -> _ErasureBounds:
         """Find the end offsets of the last transaction before `before_ms`, in `decisions` and each input topic."""
-        history = self._whole.partition(number)
+        history = self._source.partition(partition)
         topic = self.facts.decisions_topic
-        begin, end = history.bounds(topic)
+        earliest, end = history.bounds(topic)
         offsets = dict[str, int]()
-        for run in decision_reader(self._whole, number).runs(Bounds(begin, offset_at(history, topic, before_ms))):
+        for run in create_decision_reader(self._source, partition).runs(
+            Bounds(earliest, fetch_offset_for_time(history, topic, before_ms))
+        ):
             last = run.decisions[-1]
             if run.counts and last.timestamp_ms < before_ms and last.decision and last.decision.checkpoint:
-                offsets = {at.topic: at.next_offset for at in last.decision.checkpoint.inputs}
+                offsets = {position.topic: position.next_offset for position in last.decision.checkpoint.inputs}
                 offsets[topic] = last.offset + 1
-        return _ErasureBounds(offsets, offsets.get(topic, begin) == end)
+        return _ErasureBounds(offsets, offsets.get(topic, earliest) == end)
 
     def partition(self, number: int) -> PartitionHistory:
-        return _ErasedHistory(self._whole, number, self._ends[number].offsets)
+        return _ErasedHistory(self._source, number, self._bounds_by_partition[number].offsets)
 
 
 class _ErasedHistory:
-    def __init__(self, archive: Archive, number: int, ends: Mapping[str, int]) -> None:
-        self._whole = archive.partition(number)
-        self._ends = ends
-        self._decoders = dict(zip(archive.facts.input_topics, event_decoders(archive.lookup), strict=True))
-        self._outputs = OutputDecoder(archive.lookup)
+    def __init__(self, source: Archive, partition: int, end_offsets: Mapping[str, int]) -> None:
+        self._source = source.partition(partition)
+        self._end_offsets = end_offsets
+        self._event_decoders = dict(zip(source.facts.input_topics, event_decoders(source.lookup), strict=True))
+        self._output_decoder = OutputDecoder(source.lookup)
 
     def bounds(self, topic: str) -> Bounds:
-        return self._whole.bounds(topic)
+        return self._source.bounds(topic)
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        for record in self._whole.read(topic, start, end):
-            if record.offset >= self._ends.get(topic, 0):
+        for record in self._source.read(topic, start, end):
+            if record.offset >= self._end_offsets.get(topic, 0):
                 yield record
-            elif topic in self._decoders:
-                yield self._input(topic, record)
+            elif topic in self._event_decoders:
+                yield self._erase_input_record(topic, record)
             else:
-                yield self._decision(record)
+                yield self._erase_decision_record(record)
 
-    def _input(self, topic: str, record: LogRecord) -> LogRecord:
-        event = self._decoders[topic](record.key, record.value)
+    def _erase_input_record(self, topic: str, record: LogRecord) -> LogRecord:
+        event = self._event_decoders[topic](record.key, record.value)
         if event is None:
             return record._replace(key=None, value=None)
-        event = erased_event(event)
+        event = erase_event(event)
         return record._replace(key=event.call_id.encode(), value=encode_event(event))
 
-    def _decision(self, record: LogRecord) -> LogRecord:
-        return _encoded(record, erased_decision(self._outputs.decision(record.value)))
+    def _erase_decision_record(self, record: LogRecord) -> LogRecord:
+        return _replace_decision(record, erase_decision(self._output_decoder.decision(record.value)))

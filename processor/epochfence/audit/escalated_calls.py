@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from epochfence.audit.archive import Archive, ClusterArchive, read_decisions_in
-from epochfence.audit.snapshot_stories import read_listed_stories
-from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
-from epochfence.audit.time_ranges import offset_at
+from epochfence.audit.archive import Archive, ClusterSource, read_decisions_in
+from epochfence.audit.snapshot_stories import read_snapshot_escalations
+from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, read_summaries
+from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord, SearchableHistory
 from epochfence.protocol.decisions import Decision
@@ -24,135 +24,144 @@ from epochfence.stories import State, Story, state_after, state_of_record
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
 from epochfence.wire.errors import DecodeError
 
-_TABLE_BEHIND_MS = 10_000
+_MAX_TABLE_LAG_MS = 10_000
 """Upper bound on the time between a transaction's first decision and its write to the epoch table."""
-_SAMPLES = 20
+_MAX_SAMPLED_TOOLS = 20
 
 
-class NewDecisions:
+class DecisionTailer:
     """Tails the decisions topic. `positions` maps each partition to the next offset to read."""
 
-    def __init__(self, archive: Archive, positions: Mapping[int, int]) -> None:
-        self._archive = archive
+    def __init__(self, log: Archive, positions: Mapping[int, int]) -> None:
+        self._log = log
         self.positions = dict(positions)
 
     def read(self) -> Iterator[Decision]:
         """Yield the decisions committed since the last read. After an error, the next read resumes there."""
-        topic = self._archive.facts.decisions_topic
-        for number, position in self.positions.items():
-            history = self._archive.partition(number)
+        topic = self._log.facts.decisions_topic
+        for partition, position in self.positions.items():
+            history = self._log.partition(partition)
             end = history.stable_end(topic) if isinstance(history, LiveHistory) else history.bounds(topic)[1]
             if position < end:
-                for decided in read_decisions_in(self._archive, number, Bounds(position, end)):
+                for decided in read_decisions_in(self._log, partition, Bounds(position, end)):
                     yield decided.decision
-                    self.positions[number] = decided.offset + 1
-                self.positions[number] = end
+                    self.positions[partition] = decided.offset + 1
+                self.positions[partition] = end
 
 
-class CallsNeedingAPerson:
+class EscalatedCalls:
     """The calls that need an operator, as of the last `refresh`. Use it only on the thread that opened `log`.
 
     Raises ClusterError if the cluster is unreachable, and LogError if a record is corrupt.
     """
 
-    def __init__(self, archive: Archive) -> None:
-        self._archive = archive
-        self._stories: dict[str, Story] = {}
-        self._changed: dict[str, int] = {}
+    def __init__(self, log: Archive) -> None:
+        self._log = log
+        self._summaries: dict[str, Story] = {}
+        self._calls_to_reload: dict[str, int] = {}
         """call_id -> the timestamp of one of its decisions, which limits how far back the log is searched."""
-        self._new = NewDecisions(archive, {number: self._begin(number) for number in archive.partitions})
+        self._tailer = DecisionTailer(log, {partition: self._load_partition(partition) for partition in log.partitions})
 
     @property
-    def stories(self) -> list[Story]:
+    def summaries(self) -> list[Story]:
         """The escalated calls, longest-waiting first."""
-        return sorted(self._stories.values(), key=lambda story: story.changed_at_ms)
+        return sorted(self._summaries.values(), key=lambda summary: summary.changed_at_ms)
 
-    def _begin(self, number: int) -> int:
+    def _load_partition(self, partition: int) -> int:
         """Load a partition's escalated calls, and return the offset at which to start tailing."""
-        listed = read_listed_stories(self._archive, number) if isinstance(self._archive, ClusterArchive) else None
-        if listed is None:
-            return self._read_table(number)
-        self._stories |= {story.undo_call_id or story.call_id: story for story in listed.stories}
-        self._changed |= listed.unread
-        return listed.read_from
+        from_snapshot = (
+            read_snapshot_escalations(self._log, partition) if isinstance(self._log, ClusterSource) else None
+        )
+        if from_snapshot is None:
+            return self._load_from_table(partition)
+        self._summaries |= {summary.undo_call_id or summary.call_id: summary for summary in from_snapshot.summaries}
+        self._calls_to_reload |= from_snapshot.calls_to_reload
+        return from_snapshot.next_offset
 
-    def _read_table(self, number: int) -> int:
+    def _load_from_table(self, partition: int) -> int:
         """Queue the table's escalated calls for loading. Returns the first decision offset that it may not reflect."""
-        archive = self._archive
-        written_ms = 0
-        for record, call in unfinished_calls(archive, number):
+        log = self._log
+        checkpoint_ms = 0
+        for record, call in read_unfinished_calls(log, partition):
             if record.key == CHECKPOINT_KEY:
-                written_ms = 0
+                checkpoint_ms = 0
                 if record.value is not None:
-                    written_ms = record.timestamp_ms
+                    checkpoint_ms = record.timestamp_ms
             elif call is not None and state_of_record(call) is State.NEEDS_A_PERSON:
-                self._changed[call.call_id] = call.opened_at_ms
+                self._calls_to_reload[call.call_id] = call.opened_at_ms
             else:
-                self._changed.pop((record.key or b"").decode(errors="replace"), None)
-        history = archive.partition(number)
-        topic = archive.facts.decisions_topic
-        return max(history.bounds(topic).earliest, offset_at(history, topic, max(0, written_ms - _TABLE_BEHIND_MS)))
+                self._calls_to_reload.pop((record.key or b"").decode(errors="replace"), None)
+        history = log.partition(partition)
+        topic = log.facts.decisions_topic
+        return max(
+            history.bounds(topic).earliest,
+            fetch_offset_for_time(history, topic, max(0, checkpoint_ms - _MAX_TABLE_LAG_MS)),
+        )
 
     def refresh(self, on_ok: Callable[[str], None] = lambda call_id: None) -> None:
         """Apply the new decisions. `on_ok` receives the id of each call whose compensation reported OK."""
-        for decision in self._new.read():
+        for decision in self._tailer.read():
             if decision.outcome is Outcome.OK:
                 on_ok(decision.call_id)
-            if not self._continue_story(decision) and state_after(decision) is State.NEEDS_A_PERSON:
-                self._changed.setdefault(decision.call_id, decision.input.timestamp_ms)
-        if not self._changed:
+            if not self._update_summary(decision) and state_after(decision) is State.NEEDS_A_PERSON:
+                self._calls_to_reload.setdefault(decision.call_id, decision.input.timestamp_ms)
+        if not self._calls_to_reload:
             return
-        for story in self.read_stories(self._changed, min(self._changed.values())):
-            self._stories.pop(story.undo_call_id or story.call_id, None)
-            if story.state is State.NEEDS_A_PERSON:
-                self._stories[story.undo_call_id or story.call_id] = story
-        self._changed.clear()
+        for summary in self.read_summaries(self._calls_to_reload, min(self._calls_to_reload.values())):
+            self._summaries.pop(summary.undo_call_id or summary.call_id, None)
+            if summary.state is State.NEEDS_A_PERSON:
+                self._summaries[summary.undo_call_id or summary.call_id] = summary
+        self._calls_to_reload.clear()
 
-    def read_stories(self, call_ids: Collection[str], since_ms: int) -> list[Story]:
+    def read_summaries(self, call_ids: Collection[str], since_ms: int) -> list[Story]:
         """Read current summaries of these calls, escalated or not, if they have a decision since `since_ms`."""
-        return read_stories(self._archive, call_ids, max(0, since_ms - CLOCKS_DIFFER_MS))
+        return read_summaries(self._log, call_ids, max(0, since_ms - MAX_CLOCK_SKEW_MS))
 
-    def _continue_story(self, decision: Decision) -> bool:
+    def _update_summary(self, decision: Decision) -> bool:
         """Apply a decision to a cached summary. Returns whether the call is cached and still escalated.
 
         A failing undo is retried for days, so rereading the call's history on every attempt would be too slow.
         """
-        story = self._stories.get(decision.call_id)
-        if story is None:
+        summary = self._summaries.get(decision.call_id)
+        if summary is None:
             return False
         # A summary merged from two calls cannot apply decisions, so only its failure details are updated.
-        if story.undo_call_id is not None:
-            still_waits = state_after(decision) in (None, State.NEEDS_A_PERSON)
-            newest = Story.of(decision.call_id, [decision])
-            if newest.undo_failed_at_ms is not None:
-                story = self._stories[decision.call_id] = replace(story, undo_failed_at_ms=newest.undo_failed_at_ms)
+        if summary.undo_call_id is not None:
+            is_still_escalated = state_after(decision) in (None, State.NEEDS_A_PERSON)
+            latest_attempt = Story.of(decision.call_id, [decision])
+            if latest_attempt.undo_failed_at_ms is not None:
+                summary = self._summaries[decision.call_id] = replace(
+                    summary, undo_failed_at_ms=latest_attempt.undo_failed_at_ms
+                )
             # Calls are grouped by their latest error, which must match what `resolve --cause` sees.
-            if newest.undo_error:
-                updated = replace(story, undo_error=newest.undo_error, undo_failure=newest.undo_failure)
-                self._stories[decision.call_id] = updated
-        elif decision.seq <= story.seq:
+            if latest_attempt.undo_error:
+                updated = replace(
+                    summary, undo_error=latest_attempt.undo_error, undo_failure=latest_attempt.undo_failure
+                )
+                self._summaries[decision.call_id] = updated
+        elif decision.seq <= summary.seq:
             # The summary already includes this decision.
             return True
-        elif still_waits := story.is_about(decision):
+        elif is_still_escalated := summary.is_about(decision):
             # Copy before mutating: another thread may be rendering it.
-            story = self._stories[decision.call_id] = replace(story)
-            story.take(decision)
-            still_waits = story.state is State.NEEDS_A_PERSON
-        if not still_waits:
-            del self._stories[decision.call_id]
-        return still_waits
+            summary = self._summaries[decision.call_id] = replace(summary)
+            summary.take(decision)
+            is_still_escalated = summary.state is State.NEEDS_A_PERSON
+        if not is_still_escalated:
+            del self._summaries[decision.call_id]
+        return is_still_escalated
 
 
-def unfinished_calls(archive: Archive, number: int) -> Iterator[tuple[LogRecord, CallRecord | None]]:
+def read_unfinished_calls(log: Archive, partition: int) -> Iterator[tuple[LogRecord, CallRecord | None]]:
     """Yield a partition's epoch table as (record, decoded call). The call is None for tombstones and checkpoints.
 
     Later records supersede earlier ones with the same key. Closed calls without a late effect may be omitted. Raises
     LogError if a record is corrupt.
     """
-    history = archive.partition(number)
-    topic = archive.facts.table_topic
-    decoder = OutputDecoder(archive.lookup)
-    if not archive.partitions[number].has_table:
+    history = log.partition(partition)
+    topic = log.facts.table_topic
+    decoder = OutputDecoder(log.lookup)
+    if not log.partitions[partition].has_table:
         return
     if isinstance(history, SearchableHistory):
         records = history.unfinished()
@@ -163,18 +172,20 @@ def unfinished_calls(archive: Archive, number: int) -> Iterator[tuple[LogRecord,
             yield record, None if record.value is None or record.key == CHECKPOINT_KEY else decoder.record(record.value)
         except DecodeError as error:
             raise LogError(
-                f"{topic}[{number}]@{record.offset} cannot be read ({error}): `epochfence repair` builds it again"
+                f"{topic}[{partition}]@{record.offset} cannot be read ({error}): `epochfence repair` builds it again"
             ) from error
 
 
-def tools_without_undo(archive: Archive, calls: Iterable[tuple[str | None, str, int]]) -> set[str]:
+def find_tools_without_undo(log: Archive, calls: Iterable[tuple[str | None, str, int]]) -> set[str]:
     """Return the tools whose newest call in `calls` has no undo, or an empty set if the log is unreadable.
 
     Each call is given as (tool, call_id, any timestamp within its lifetime).
     """
-    newest = {tool: (call_id, at_ms) for tool, call_id, at_ms in sorted(calls, key=lambda call: call[2])}
-    samples = dict(list(newest.values())[:_SAMPLES])
+    newest_by_tool = {
+        tool: (call_id, timestamp_ms) for tool, call_id, timestamp_ms in sorted(calls, key=lambda call: call[2])
+    }
+    samples = dict(list(newest_by_tool.values())[:_MAX_SAMPLED_TOOLS])
     with suppress(EpochfenceError):
-        since_ms = max(0, min(samples.values(), default=0) - CLOCKS_DIFFER_MS)
-        return {story.tool for story in read_stories(archive, samples, since_ms) if not story.has_undo}
+        since_ms = max(0, min(samples.values(), default=0) - MAX_CLOCK_SKEW_MS)
+        return {summary.tool for summary in read_summaries(log, samples, since_ms) if not summary.has_undo}
     return set()

@@ -13,21 +13,21 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence import __version__
-from epochfence.audit.archive import Archive, decision_reader
-from epochfence.audit.export_files import ContainerWriter, RecordEncoder, record_schema
+from epochfence.audit.archive import Archive, create_decision_reader
+from epochfence.audit.export_files import ContainerWriter, RecordEncoder, build_record_schema
 from epochfence.audit.export_manifest import (
     ExportedFile,
     ExportedPartition,
     Manifest,
     RequestedRange,
-    can_be_noted,
-    file_path,
-    head_of,
-    standing_of,
+    get_file_path,
+    is_valid_checkpoint,
+    to_manifest_checkpoint,
+    to_manifest_head,
     write_manifest,
 )
-from epochfence.audit.time_ranges import TimeRange, bounds_in
-from epochfence.audit.verify_table import has_lost_its_end
+from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
+from epochfence.audit.verify_table import is_table_truncated
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, TopicFacts
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS, topic_name
@@ -38,18 +38,18 @@ from epochfence.system.files import sync_to_disk
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
 
-_LOOK_BACK = 256
+_INITIAL_LOOKBACK_OFFSETS = 256
 
-Progress = Callable[[int, str, int], None]
+ProgressCallback = Callable[[int, str, int], None]
 """Called periodically with (partition, topic without prefix, records written)."""
-_PROGRESS_EVERY = 2_000
+_PROGRESS_INTERVAL_RECORDS = 2_000
 
 
 def export(
-    archive: Archive,
+    log: Archive,
     directory: Path,
-    asked: RequestedRange | None = None,
-    progress: Progress = lambda partition, topic, records: None,
+    requested: RequestedRange | None = None,
+    progress: ProgressCallback = lambda partition, topic, records: None,
     on_unknown_schema: Callable[[str], None] = lambda name: None,
 ) -> Manifest:
     """Export the log, or the requested part of it, into a new or empty directory.
@@ -61,31 +61,33 @@ def export(
     the cluster is unreachable; LogError if records are deleted during the export or the checkpoint before the range is
     corrupt.
     """
-    asked = asked or RequestedRange()
-    if asked.partition is not None and asked.partition not in archive.partitions:
+    requested = requested or RequestedRange()
+    if requested.partition is not None and requested.partition not in log.partitions:
         raise UsageError(
-            f"there is no partition {asked.partition}: there are {', '.join(map(str, archive.partitions))}"
+            f"there is no partition {requested.partition}: there are {', '.join(map(str, log.partitions))}"
         )
-    TimeRange(asked.since_ms, asked.until_ms).checked()
-    numbers = list(archive.partitions) if asked.partition is None else [asked.partition]
-    lookup = _NotingLookup(archive.lookup, on_unknown_schema)
+    TimeRange(requested.since_ms, requested.until_ms).checked()
+    partition_ids = list(log.partitions) if requested.partition is None else [requested.partition]
+    lookup = _RecordingSchemaLookup(log.lookup, on_unknown_schema)
     try:
-        _make_empty(directory)
-        files = _ExportWriters(directory, lookup, progress)
-        partitions = [_PartitionExport(archive, number, asked, files).run() for number in numbers]
-        history = archive.partition(0)
-        topic = topic_name(archive.prefix, SCHEMAS)
-        files.write(SCHEMAS, 0, history.bounds(topic), history.read(topic, *history.bounds(topic)))
+        _create_empty_directory(directory)
+        writer = _ExportFileWriter(directory, lookup, progress)
+        partition_exports = [
+            _PartitionExport(log, partition_id, requested, writer).run() for partition_id in partition_ids
+        ]
+        history = log.partition(0)
+        topic = topic_name(log.prefix, SCHEMAS)
+        writer.write(SCHEMAS, 0, history.bounds(topic), history.read(topic, *history.bounds(topic)))
         manifest = Manifest(
             program_version=__version__,
-            rules_version=max((exported.rules_version for exported in partitions), default=RULES_VERSION),
-            prefix=archive.prefix,
-            partition_count=archive.facts.partition_count,
-            topic_ids=_topic_ids(archive.facts),
-            asked=asked,
-            registry_schemas=lookup.registered,
-            partitions=[exported.described for exported in partitions],
-            files=files.written,
+            rules_version=max((exported.rules_version for exported in partition_exports), default=RULES_VERSION),
+            prefix=log.prefix,
+            partition_count=log.facts.partition_count,
+            topic_ids=_get_topic_ids(log.facts),
+            asked=requested,
+            registry_schemas=lookup.registry_schemas,
+            partitions=[exported.manifest_entry for exported in partition_exports],
+            files=writer.files,
         )
         write_manifest(directory, manifest)
     except OSError as error:
@@ -93,188 +95,203 @@ def export(
     return manifest
 
 
-def _topic_ids(facts: TopicFacts) -> dict[str, str]:
-    return {**dict(zip(INPUT_TOPICS, facts.input_topic_ids, strict=True)), DECISIONS: facts.decisions_topic_id}
+def _get_topic_ids(topic_metadata: TopicFacts) -> dict[str, str]:
+    return {
+        **dict(zip(INPUT_TOPICS, topic_metadata.input_topic_ids, strict=True)),
+        DECISIONS: topic_metadata.decisions_topic_id,
+    }
 
 
-def _make_empty(directory: Path) -> None:
+def _create_empty_directory(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     if any(directory.iterdir()):
         raise UsageError(f"{directory} is not empty: give a directory that is, or is not there yet")
 
 
-class _NotingLookup:
+class _RecordingSchemaLookup:
     """Records the schemas fetched from the registry, because an export must be readable without it."""
 
     def __init__(self, lookup: SchemaLookup, on_unknown: Callable[[str], None]) -> None:
         self._on_unknown = on_unknown
         self._lookup = lookup
-        self.registered: dict[str, str] = {}
+        self.registry_schemas: dict[str, str] = {}
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
-        text = self._lookup.by_fingerprint(fingerprint)
-        if text is None:
+        schema_json = self._lookup.by_fingerprint(fingerprint)
+        if schema_json is None:
             self._on_unknown(f"fingerprint {fingerprint.hex()}")
-        return text
+        return schema_json
 
     def by_registry_id(self, schema_id: int) -> str | None:
-        text = self._lookup.by_registry_id(schema_id)
-        if text is None:
+        schema_json = self._lookup.by_registry_id(schema_id)
+        if schema_json is None:
             self._on_unknown(f"registry id {schema_id}")
         else:
-            self.registered[str(schema_id)] = text
-        return text
+            self.registry_schemas[str(schema_id)] = schema_json
+        return schema_json
 
 
-class _ExportWriters:
+class _ExportFileWriter:
     """Writes the Avro files and collects their manifest entries."""
 
-    def __init__(self, directory: Path, lookup: SchemaLookup, progress: Progress) -> None:
+    def __init__(self, directory: Path, lookup: SchemaLookup, progress: ProgressCallback) -> None:
         self._directory = directory
         self._lookup = lookup
         self._progress = progress
-        self.written: list[ExportedFile] = []
+        self.files: list[ExportedFile] = []
 
     def write(self, topic: str, partition: int, bounds: Bounds, records: Iterable[LogRecord]) -> None:
         """Write one file. `topic` has no prefix. `records` may run past `bounds` to complete a transaction."""
-        path = self._directory / file_path(topic, partition)
+        path = self._directory / get_file_path(topic, partition)
         path.parent.mkdir(exist_ok=True)
         encoder = RecordEncoder(topic, self._lookup)
         next_offset = bounds.high_watermark
         with path.open("xb") as file:
-            container = ContainerWriter(file, record_schema(topic))
+            container = ContainerWriter(file, build_record_schema(topic))
             for count, record in enumerate(records):
-                if count % _PROGRESS_EVERY == 0:
+                if count % _PROGRESS_INTERVAL_RECORDS == 0:
                     self._progress(partition, topic, count)
                 container.append(encoder(record))
                 next_offset = max(next_offset, record.offset + 1)
-            written = container.end()
+            stats = container.finish()
             file.flush()
             os.fsync(file.fileno())
         sync_to_disk(path.parent)
-        self.written.append(
+        self.files.append(
             ExportedFile(
                 topic=topic,
                 partition=partition,
                 first_offset=bounds.earliest,
                 next_offset=next_offset,
-                records=written.records,
-                size_bytes=written.size_bytes,
-                sha256=written.sha256,
+                records=stats.records,
+                size_bytes=stats.size_bytes,
+                sha256=stats.sha256,
             )
         )
 
 
 class _PartitionExport:
-    def __init__(self, archive: Archive, number: int, asked: RequestedRange, files: _ExportWriters) -> None:
-        self._archive = archive
-        self._number = number
-        self._asked = asked
-        self._files = files
-        self._history = archive.partition(number)
-        self._facts = archive.facts
-        self._begins_after: Checkpoint | None = None
-        self._last: Checkpoint | None = None
+    def __init__(self, log: Archive, partition: int, requested: RequestedRange, writer: _ExportFileWriter) -> None:
+        self._log = log
+        self._partition = partition
+        self._requested = requested
+        self._writer = writer
+        self._history = log.partition(partition)
+        self._topic_metadata = log.facts
+        self._start_checkpoint: Checkpoint | None = None
+        self._end_checkpoint: Checkpoint | None = None
         self._table_seq: int | None = None
         self.rules_version = 1
 
     @property
-    def described(self) -> ExportedPartition:
+    def manifest_entry(self) -> ExportedPartition:
         begins_after = None
-        if self._begins_after is not None:
-            begins_after = standing_of(self._begins_after)
+        if self._start_checkpoint is not None:
+            begins_after = to_manifest_checkpoint(self._start_checkpoint)
         ends_at = None
-        if self._last is not None and can_be_noted(self._last, self._facts):
-            ends_at = head_of(self._last)
+        if self._end_checkpoint is not None and is_valid_checkpoint(self._end_checkpoint, self._topic_metadata):
+            ends_at = to_manifest_head(self._end_checkpoint)
         return ExportedPartition(
-            number=self._number,
+            number=self._partition,
             begins_after=begins_after,
             ends_at=ends_at,
             table_seq=self._table_seq,
         )
 
     def run(self) -> "_PartitionExport":
-        to_the_end = self._asked.until_ms is None and self._asked.to_offset is None
-        table = self._history.bounds(self._facts.table_topic)
-        if to_the_end:
-            self._files.write(EPOCH_TABLE, self._number, table, self._table(table))
-        bounds = self._range()
-        self._files.write(DECISIONS, self._number, bounds, self._decisions(bounds))
-        if self._table_seq is not None and self._last is not None:
-            read_to = table.high_watermark
-            last_seq = self._last.seq
-            if has_lost_its_end(self._history, self._facts.table_topic, read_to, self._table_seq, last_seq):
+        is_open_ended = self._requested.until_ms is None and self._requested.to_offset is None
+        table_bounds = self._history.bounds(self._topic_metadata.table_topic)
+        if is_open_ended:
+            self._writer.write(EPOCH_TABLE, self._partition, table_bounds, self._read_table(table_bounds))
+        bounds = self._resolve_decision_bounds()
+        self._writer.write(DECISIONS, self._partition, bounds, self._read_decisions(bounds))
+        if self._table_seq is not None and self._end_checkpoint is not None:
+            table_end_offset = table_bounds.high_watermark
+            last_seq = self._end_checkpoint.seq
+            if is_table_truncated(
+                self._history, self._topic_metadata.table_topic, table_end_offset, self._table_seq, last_seq
+            ):
                 # Store the seq that the table should have, so that verifying the export reports the loss.
                 self._table_seq = last_seq
-        for number, (topic, name) in enumerate(zip(self._facts.input_topics, INPUT_TOPICS, strict=True)):
-            bounds = self._input_bounds(number, topic, to_the_end)
-            self._files.write(name, self._number, bounds, self._history.read(topic, *bounds))
+        for topic_index, (topic, name) in enumerate(zip(self._topic_metadata.input_topics, INPUT_TOPICS, strict=True)):
+            bounds = self._fetch_input_bounds(topic_index, topic, is_open_ended)
+            self._writer.write(name, self._partition, bounds, self._history.read(topic, *bounds))
         return self
 
-    def _table(self, bounds: Bounds) -> Iterator[LogRecord]:
+    def _read_table(self, bounds: Bounds) -> Iterator[LogRecord]:
         """Yield the epoch table's records, then set `_table_seq` from its checkpoint."""
-        stands: bytes | None = None
-        for record in self._history.read(self._facts.table_topic, *bounds):
+        checkpoint_bytes: bytes | None = None
+        for record in self._history.read(self._topic_metadata.table_topic, *bounds):
             if record.key == CHECKPOINT_KEY:
-                stands = record.value
+                checkpoint_bytes = record.value
             yield record
         with suppress(DecodeError):
-            self._table_seq = OutputDecoder(self._archive.lookup).checkpoint(stands).seq
+            self._table_seq = OutputDecoder(self._log.lookup).checkpoint(checkpoint_bytes).seq
 
-    def _range(self) -> Bounds:
+    def _resolve_decision_bounds(self) -> Bounds:
         """Return the offsets to export, widened back to a transaction boundary, and set the start checkpoint."""
-        asked = self._asked
-        topic = self._facts.decisions_topic
+        requested = self._requested
+        topic = self._topic_metadata.decisions_topic
         earliest, end = self._history.bounds(topic)
-        start, stop = bounds_in(self._history, topic, TimeRange(asked.since_ms, asked.until_ms))
-        start = min(end, max(start, asked.from_offset or 0))
-        if asked.until_ms is None:
+        start, stop = fetch_offset_bounds(self._history, topic, TimeRange(requested.since_ms, requested.until_ms))
+        start = min(end, max(start, requested.from_offset or 0))
+        if requested.until_ms is None:
             stop = end
-        if asked.to_offset is not None:
-            stop = min(stop, asked.to_offset)
-        before = self._last_checkpoint(earliest, start)
-        if before is None:
-            self._begins_after = self._last = self._archive.partitions[self._number].begins_after
+        if requested.to_offset is not None:
+            stop = min(stop, requested.to_offset)
+        preceding = self._find_checkpoint_before(earliest, start)
+        if preceding is None:
+            self._start_checkpoint = self._end_checkpoint = self._log.partitions[self._partition].begins_after
             return Bounds(earliest, max(start, stop))
-        if not can_be_noted(before[1], self._facts):
+        if not is_valid_checkpoint(preceding[1], self._topic_metadata):
             raise LogError(
-                f"{topic}[{self._number}]@{before[0]}: the checkpoint before the range is damaged, so the beginning of "
+                f"{topic}[{self._partition}]@{preceding[0]}: the checkpoint before the range is damaged, so the beginning of "
                 "the range is unknown. Export the whole partition. `epochfence audit verify` shows more"
             )
-        self._begins_after = self._last = before[1]
-        return Bounds(before[0] + 1, max(start, stop))
+        self._start_checkpoint = self._end_checkpoint = preceding[1]
+        return Bounds(preceding[0] + 1, max(start, stop))
 
-    def _last_checkpoint(self, earliest: int, before: int) -> tuple[int, Checkpoint] | None:
+    def _find_checkpoint_before(self, earliest: int, end_offset: int) -> tuple[int, Checkpoint] | None:
         """Return (offset, checkpoint) for the last valid checkpoint before `end_offset`. Scans a growing window."""
-        back = _LOOK_BACK
-        while before > earliest:
+        lookback = _INITIAL_LOOKBACK_OFFSETS
+        while end_offset > earliest:
             newest = None
-            for run in decision_reader(self._archive, self._number).runs(Bounds(max(earliest, before - back), before)):
+            for run in create_decision_reader(self._log, self._partition).runs(
+                Bounds(max(earliest, end_offset - lookback), end_offset)
+            ):
                 last = run.decisions[-1]
                 if run.counts and last.decision is not None and last.decision.checkpoint:
                     newest = (last.offset, last.decision.checkpoint)
-            if newest is not None or before - back <= earliest:
+            if newest is not None or end_offset - lookback <= earliest:
                 return newest
-            back *= 8
+            lookback *= 8
         return None
 
-    def _decisions(self, bounds: Bounds) -> Iterator[LogRecord]:
+    def _read_decisions(self, bounds: Bounds) -> Iterator[LogRecord]:
         """Yield every record of `decisions`, valid or not, while tracking `rules_version` and the end checkpoint."""
         head = None
-        if self._begins_after is not None:
-            head = Head(self._begins_after.seq, self._begins_after.chain.decisions)
-        for logged, seals_a_run in decision_reader(self._archive, self._number).whole_transactions(bounds, head):
+        if self._start_checkpoint is not None:
+            head = Head(self._start_checkpoint.seq, self._start_checkpoint.chain.decisions)
+        for logged, seals_a_run in create_decision_reader(self._log, self._partition).whole_transactions(bounds, head):
             if logged.decision is not None:
                 self.rules_version = max(self.rules_version, logged.decision.rules_version)
                 if seals_a_run:
-                    self._last = logged.decision.checkpoint
+                    self._end_checkpoint = logged.decision.checkpoint
             yield logged.record
 
-    def _input_bounds(self, number: int, topic: str, to_the_end: bool) -> Bounds:
+    def _fetch_input_bounds(self, topic_index: int, topic: str, is_open_ended: bool) -> Bounds:
         """Return the input offsets that the exported decisions cover, plus any undecided ones if `is_open_ended`."""
         earliest, end = self._history.bounds(topic)
-        first = earliest if self._begins_after is None else max(earliest, self._begins_after.inputs[number].next_offset)
+        first = (
+            earliest
+            if self._start_checkpoint is None
+            else max(earliest, self._start_checkpoint.inputs[topic_index].next_offset)
+        )
         first = min(first, end)
-        if not to_the_end:
-            end = first if self._last is None else max(first, min(end, self._last.inputs[number].next_offset))
+        if not is_open_ended:
+            end = (
+                first
+                if self._end_checkpoint is None
+                else max(first, min(end, self._end_checkpoint.inputs[topic_index].next_offset))
+            )
         return Bounds(first, end)

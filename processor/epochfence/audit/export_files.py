@@ -42,12 +42,12 @@ _BLOCK_BYTES = 256 << 10
 """The size of a block before compression."""
 _MAX_BLOCK_BYTES = 128 << 20
 """Size limit when reading a block. A record is at most 8 MiB, but may be stored twice (`value` and `raw`)."""
-_READ_AHEAD = 1 << 20
-_HEAD_BYTES = 20
+_READ_AHEAD_BYTES = 1 << 20
+_MAX_BLOCK_HEADER_BYTES = 20
 """A block header is two varints (record count and length) of at most ten bytes each."""
 
 
-class Written(NamedTuple):
+class FileStats(NamedTuple):
     records: int
     size_bytes: int
     sha256: str
@@ -57,17 +57,17 @@ class ContainerWriter:
     """Writes an Avro container file, buffering one block at a time."""
 
     def __init__(self, file: BinaryIO, schema: Mapping[str, Any]) -> None:
-        text = json.dumps(schema).encode()
+        schema_json = json.dumps(schema).encode()
         # Derived from the schema instead of random, so that exports are reproducible.
-        self._sync = sha256(text).digest()[:_SYNC_BYTES]
+        self._sync_marker = sha256(schema_json).digest()[:_SYNC_BYTES]
         self._file = file
         self._hash = sha256()
         self._records = self._size_bytes = 0
         self._block: list[bytes] = []
         self._block_bytes = 0
-        metadata = {b"avro.schema": text, b"avro.codec": CODEC.encode()}
-        entries = b"".join(_bytes(key) + _bytes(value) for key, value in metadata.items())
-        self._write(_MAGIC + write_long(len(metadata)) + entries + write_long(0) + self._sync)
+        metadata = {b"avro.schema": schema_json, b"avro.codec": CODEC.encode()}
+        entries = b"".join(_encode_bytes(key) + _encode_bytes(value) for key, value in metadata.items())
+        self._write(_MAGIC + write_long(len(metadata)) + entries + write_long(0) + self._sync_marker)
 
     def append(self, datum: bytes) -> None:
         self._block.append(datum)
@@ -75,17 +75,17 @@ class ContainerWriter:
         if self._block_bytes >= _BLOCK_BYTES:
             self._flush()
 
-    def end(self) -> Written:
+    def finish(self) -> FileStats:
         self._flush()
-        return Written(self._records, self._size_bytes, self._hash.hexdigest())
+        return FileStats(self._records, self._size_bytes, self._hash.hexdigest())
 
     def _flush(self) -> None:
         if not self._block:
             return
         # Avro uses raw deflate, without the zlib header.
         compressor = zlib.compressobj(wbits=-15)
-        packed = compressor.compress(b"".join(self._block)) + compressor.flush()
-        self._write(write_long(len(self._block)) + _bytes(packed) + self._sync)
+        compressed = compressor.compress(b"".join(self._block)) + compressor.flush()
+        self._write(write_long(len(self._block)) + _encode_bytes(compressed) + self._sync_marker)
         self._records += len(self._block)
         self._block = []
         self._block_bytes = 0
@@ -96,7 +96,7 @@ class ContainerWriter:
         self._size_bytes += len(data)
 
 
-def _bytes(data: bytes) -> bytes:
+def _encode_bytes(data: bytes) -> bytes:
     return write_long(len(data)) + data
 
 
@@ -115,68 +115,70 @@ class ContainerReader:
         self._path = path
         with path.open("rb") as file:
             try:
-                metadata = self._header(file.read(_READ_AHEAD))
+                metadata = self._parse_header(file.read(_READ_AHEAD_BYTES))
                 schema = json.loads(metadata[b"avro.schema"])
             except (DecodeError, ValueError, KeyError, IndexError, RecursionError) as error:
-                raise self._wrong(f"its header cannot be read ({type(error).__name__})") from None
+                raise self._format_error(f"its header cannot be read ({type(error).__name__})") from None
         if metadata.get(b"avro.codec", b"null") != CODEC.encode():
-            raise self._wrong(f"its codec is not {CODEC}")
+            raise self._format_error(f"its codec is not {CODEC}")
         self.schema: Any = schema
 
-    def _header(self, data: bytes) -> dict[bytes, bytes]:
+    def _parse_header(self, data: bytes) -> dict[bytes, bytes]:
         """Return the file's metadata, and set the sync marker and the position of the first block."""
         metadata = {}
-        i = len(_MAGIC)
-        if data[:i] != _MAGIC:
+        cursor = len(_MAGIC)
+        if data[:cursor] != _MAGIC:
             raise ValueError("no magic")
         while True:
-            count, i = read_long(data, i)
+            count, cursor = read_long(data, cursor)
             if count == 0:
                 break
             for _ in range(count):
-                key, i = _read_bytes(data, i)
-                metadata[key], i = _read_bytes(data, i)
-        self._sync = data[i : i + _SYNC_BYTES]
-        self.first_block = i + _SYNC_BYTES
-        if len(self._sync) != _SYNC_BYTES:
+                key, cursor = _read_bytes(data, cursor)
+                metadata[key], cursor = _read_bytes(data, cursor)
+        self._sync_marker = data[cursor : cursor + _SYNC_BYTES]
+        self.first_block_position = cursor + _SYNC_BYTES
+        if len(self._sync_marker) != _SYNC_BYTES:
             raise ValueError("no sync marker")
         return metadata
 
-    def blocks(self, position: int) -> Iterator[AvroBlock]:
-        with self._path.open("rb", buffering=_READ_AHEAD) as file:
+    def read_blocks(self, position: int) -> Iterator[AvroBlock]:
+        with self._path.open("rb", buffering=_READ_AHEAD_BYTES) as file:
             file.seek(position)
-            while head := file.read(_HEAD_BYTES):
+            while header := file.read(_MAX_BLOCK_HEADER_BYTES):
                 try:
-                    count, i = read_long(head, 0)
-                    length, i = read_long(head, i)
+                    count, cursor = read_long(header, 0)
+                    length, cursor = read_long(header, cursor)
                 except (DecodeError, IndexError):
-                    raise self._wrong(f"its block at byte {position} cannot be read") from None
-                file.seek(position + i)
-                packed = b""
+                    raise self._format_error(f"its block at byte {position} cannot be read") from None
+                file.seek(position + cursor)
+                compressed = b""
                 if 0 <= length <= _MAX_BLOCK_BYTES:
-                    packed = file.read(length)
-                if count < 0 or len(packed) != length or file.read(_SYNC_BYTES) != self._sync:
-                    raise self._wrong(f"its block at byte {position} is cut off, or is followed by other bytes")
-                yield AvroBlock(position, count, self._unpacked(packed, position))
+                    compressed = file.read(length)
+                if count < 0 or len(compressed) != length or file.read(_SYNC_BYTES) != self._sync_marker:
+                    raise self._format_error(f"its block at byte {position} is cut off, or is followed by other bytes")
+                yield AvroBlock(position, count, self._decompress(compressed, position))
                 position = file.tell()
 
-    def _unpacked(self, packed: bytes, position: int) -> bytes:
+    def _decompress(self, compressed: bytes, position: int) -> bytes:
         decompressor = zlib.decompressobj(wbits=-15)
         try:
-            data = decompressor.decompress(packed, _MAX_BLOCK_BYTES)
+            data = decompressor.decompress(compressed, _MAX_BLOCK_BYTES)
         except zlib.error as error:
-            raise self._wrong(f"its block at byte {position} cannot be unpacked: {error}") from None
+            raise self._format_error(f"its block at byte {position} cannot be unpacked: {error}") from None
         if not decompressor.eof:
-            raise self._wrong(f"its block at byte {position} is not whole, or larger than {_MAX_BLOCK_BYTES} bytes")
+            raise self._format_error(
+                f"its block at byte {position} is not whole, or larger than {_MAX_BLOCK_BYTES} bytes"
+            )
         return data
 
-    def _wrong(self, why: str) -> LogError:
-        return LogError(f"{self._path}: {why}")
+    def _format_error(self, reason: str) -> LogError:
+        return LogError(f"{self._path}: {reason}")
 
 
-def _read_bytes(data: bytes, i: int) -> tuple[bytes, int]:
-    length, i = read_length(data, i)
-    return data[i : i + length], i + length
+def _read_bytes(data: bytes, cursor: int) -> tuple[bytes, int]:
+    length, cursor = read_length(data, cursor)
+    return data[cursor : cursor + length], cursor + length
 
 
 # ---- record encoding -------------------------------------------------------------------------------------------------
@@ -190,11 +192,11 @@ VALUE_SCHEMAS: dict[str, tuple[str, ...]] = {
 }
 """Topic (without prefix) -> the schemas of its values. The values of `schemas` are JSON text and stay raw."""
 
-_NULL = write_long(0)
-_ONE = write_long(1)
+_NULL_BRANCH = write_long(0)
+_BYTES_BRANCH = write_long(1)
 
 
-def record_schema(topic: str) -> dict[str, Any]:
+def build_record_schema(topic: str) -> dict[str, Any]:
     name = "".join(word.capitalize() for word in topic.split("-"))
     fields: list[dict[str, Any]] = [
         {"name": "offset", "type": "long", "doc": "In its partition of the topic."},
@@ -233,24 +235,24 @@ class RecordEncoder:
 
     def __call__(self, record: LogRecord) -> bytes:
         """Encode a record as a datum. Raises ClusterError if its writer schema cannot be fetched."""
-        raw, branch, body = self._value(record)
+        raw, branch, body = self._encode_value(record)
         return b"".join(
             (
                 write_long(record.offset),
                 write_long(record.timestamp_ms),
-                _nullable(record.key),
-                _nullable(raw),
+                _encode_nullable(record.key),
+                _encode_nullable(raw),
                 write_long(len(body)),
                 branch,
                 body,
             )
         )
 
-    def _value(self, record: LogRecord) -> tuple[bytes | None, bytes, bytes]:
+    def _encode_value(self, record: LogRecord) -> tuple[bytes | None, bytes, bytes]:
         """Return the `raw` field, and the union branch and Avro body of the `value` field."""
         value = record.value
         if value is None or (self._is_input and is_oversize(record.key, value)):
-            return value, _NULL, b""
+            return value, _NULL_BRANCH, b""
         # Use the first schema that decodes the value, starting with the one whose header matches.
         for branch, schema, header, decoder in sorted(
             self._schemas, key=lambda candidate: not value.startswith(candidate[2])
@@ -259,15 +261,15 @@ class RecordEncoder:
                 body = encode_body(schema, decoder.decode(value))
             except DecodeError:
                 continue
-            same = value.startswith(header) and value[FRAME_BYTES:] == body
-            return None if same else value, branch, body
-        return value, _NULL, b""
+            round_trips = value.startswith(header) and value[FRAME_BYTES:] == body
+            return None if round_trips else value, branch, body
+        return value, _NULL_BRANCH, b""
 
 
-def _nullable(data: bytes | None) -> bytes:
+def _encode_nullable(data: bytes | None) -> bytes:
     if data is None:
-        return _NULL
-    return _ONE + write_long(len(data)) + data
+        return _NULL_BRANCH
+    return _BYTES_BRANCH + write_long(len(data)) + data
 
 
 class RecordDecoder:
@@ -284,38 +286,38 @@ class RecordDecoder:
         if names != ["offset", "timestamp_ms", "key", "raw", "value_bytes", "value"]:
             raise ValueError("its schema is not that of an export")
 
-    def records(self, block: AvroBlock) -> Iterator[LogRecord]:
+    def decode_block(self, block: AvroBlock) -> Iterator[LogRecord]:
         """Yield the block's records. Raises DecodeError if the bytes do not match the schema."""
         data = block.data
-        i = 0
+        cursor = 0
         try:
             for _ in range(block.records):
-                offset, i = read_long(data, i)
-                timestamp_ms, i = read_long(data, i)
-                key, i = _read_nullable(data, i)
-                raw, i = _read_nullable(data, i)
-                length, i = read_long(data, i)
-                branch, i = read_long(data, i)
+                offset, cursor = read_long(data, cursor)
+                timestamp_ms, cursor = read_long(data, cursor)
+                key, cursor = _read_nullable(data, cursor)
+                raw, cursor = _read_nullable(data, cursor)
+                length, cursor = read_long(data, cursor)
+                branch, cursor = read_long(data, cursor)
                 header = self._headers[branch]
-                end = i + length
+                end = cursor + length
                 if length < 0 or branch < 0 or end > len(data):
-                    raise DecodeError(f"the value at byte {i} goes beyond the end, or is of no branch")
+                    raise DecodeError(f"the value at byte {cursor} goes beyond the end, or is of no branch")
                 if raw is None and header:
-                    raw = header + data[i:end]
+                    raw = header + data[cursor:end]
                 yield LogRecord(offset, timestamp_ms, key, raw)
-                i = end
+                cursor = end
         except IndexError:
             raise DecodeError("a record is cut off") from None
-        if i != len(data):
-            raise DecodeError(f"{len(data) - i} bytes are left over")
+        if cursor != len(data):
+            raise DecodeError(f"{len(data) - cursor} bytes are left over")
 
 
-def _read_nullable(data: bytes, i: int) -> tuple[bytes | None, int]:
-    branch, i = read_branch(data, i) if data[i] else (0, i + 1)
+def _read_nullable(data: bytes, cursor: int) -> tuple[bytes | None, int]:
+    branch, cursor = read_branch(data, cursor) if data[cursor] else (0, cursor + 1)
     if branch == 0:
-        return None, i
-    length, i = read_long(data, i)
-    end = i + length
-    if not i <= end <= len(data):
-        raise DecodeError(f"the length before byte {i} is negative or goes beyond the end")
-    return data[i:end], end
+        return None, cursor
+    length, cursor = read_long(data, cursor)
+    end = cursor + length
+    if not cursor <= end <= len(data):
+        raise DecodeError(f"the length before byte {cursor} is negative or goes beyond the end")
+    return data[cursor:end], end

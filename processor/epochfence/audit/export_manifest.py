@@ -24,12 +24,12 @@ from epochfence.text.input import TextError, decoded
 
 FORMAT: Literal["epochfence-export"] = "epochfence-export"
 FORMAT_VERSION = 1
-NAME = "manifest.json"
+MANIFEST_FILE_NAME = "manifest.json"
 
 _Topic = Field(pattern=f"^({'|'.join((*CALL_TOPICS, SCHEMAS))})$")
 _Sha256 = Field(pattern="^[0-9a-f]{64}$")
 _RegistryId = Annotated[str, Field(pattern="^[0-9]{1,10}$")]
-_PLACE_CHARACTERS = 80
+_MAX_ERROR_LOCATION_CHARS = 80
 _MAX_PARTITIONS = 1_000_000
 """A sanity limit, above that of any real cluster."""
 
@@ -64,7 +64,7 @@ class ExportedFile(_ManifestPart):
     @property
     def path(self) -> Path:
         """The path relative to the export directory."""
-        return file_path(self.topic, self.partition)
+        return get_file_path(self.topic, self.partition)
 
 
 class ManifestHead(_ManifestPart):
@@ -134,7 +134,7 @@ class Manifest(_ManifestPart):
         """Return the part of the partition's history that the export covers."""
         begins_after = None
         if partition.begins_after is not None:
-            begins_after = self._checkpoint(partition.begins_after)
+            begins_after = self._to_checkpoint(partition.begins_after)
         ends_at = None
         if partition.ends_at is not None:
             head = partition.ends_at
@@ -142,45 +142,47 @@ class Manifest(_ManifestPart):
         has_table = any((file.topic, file.partition) == (EPOCH_TABLE, partition.number) for file in self.files)
         return Extent(begins_after, ends_at, has_table, partition.table_seq or 0)
 
-    def _checkpoint(self, standing: StatedCheckpoint) -> Checkpoint:
-        facts = self.facts()
-        head = standing.head
+    def _to_checkpoint(self, stored: StatedCheckpoint) -> Checkpoint:
+        topic_metadata = self.facts()
+        head = stored.head
         return Checkpoint(
             seq=head.seq,
-            inputs=tuple(map(InputPosition, facts.input_topics, facts.input_topic_ids, standing.next_offsets)),
-            decisions_topic_id=facts.decisions_topic_id,
+            inputs=tuple(
+                map(InputPosition, topic_metadata.input_topics, topic_metadata.input_topic_ids, stored.next_offsets)
+            ),
+            decisions_topic_id=topic_metadata.decisions_topic_id,
             partition_count=self.partition_count,
-            stream_time_ms=standing.stream_time_ms,
-            retention_ms=standing.retention_ms,
-            max_body_bytes=standing.max_body_bytes,
+            stream_time_ms=stored.stream_time_ms,
+            retention_ms=stored.retention_ms,
+            max_body_bytes=stored.max_body_bytes,
             chain=Chain(bytes.fromhex(head.decisions), bytes.fromhex(head.inputs)),
         )
 
 
-def file_path(topic: str, partition: int) -> Path:
+def get_file_path(topic: str, partition: int) -> Path:
     """Return the path of a topic-partition's file, relative to the export directory."""
     return Path(topic) / f"{partition}.avro"
 
 
-def can_be_noted(checkpoint: Checkpoint, facts: TopicFacts) -> bool:
+def is_valid_checkpoint(checkpoint: Checkpoint, topic_metadata: TopicFacts) -> bool:
     """Whether the checkpoint is well-formed enough for a manifest. `audit verify` reports those that are not."""
-    numbers = (checkpoint.seq, *(position.next_offset for position in checkpoint.inputs))
+    seq_and_offsets = (checkpoint.seq, *(position.next_offset for position in checkpoint.inputs))
     return (
-        tuple(position.topic for position in checkpoint.inputs) == facts.input_topics
-        and min(numbers) >= 0
-        and all(len(value) == len(START.decisions) for value in checkpoint.chain)
+        tuple(position.topic for position in checkpoint.inputs) == topic_metadata.input_topics
+        and min(seq_and_offsets) >= 0
+        and all(len(digest) == len(START.decisions) for digest in checkpoint.chain)
     )
 
 
-def head_of(checkpoint: Checkpoint) -> ManifestHead:
+def to_manifest_head(checkpoint: Checkpoint) -> ManifestHead:
     chain = checkpoint.chain
     return ManifestHead(seq=checkpoint.seq, decisions=chain.decisions.hex(), inputs=chain.inputs.hex())
 
 
-def standing_of(checkpoint: Checkpoint) -> StatedCheckpoint:
+def to_manifest_checkpoint(checkpoint: Checkpoint) -> StatedCheckpoint:
     """Convert a checkpoint, dropping the topic metadata, which the manifest stores only once."""
     return StatedCheckpoint(
-        head=head_of(checkpoint),
+        head=to_manifest_head(checkpoint),
         next_offsets=[position.next_offset for position in checkpoint.inputs],
         stream_time_ms=checkpoint.stream_time_ms,
         retention_ms=checkpoint.retention_ms,
@@ -190,26 +192,26 @@ def standing_of(checkpoint: Checkpoint) -> StatedCheckpoint:
 
 def write_manifest(directory: Path, manifest: Manifest) -> None:
     """Write the manifest atomically and durably. Raises OSError."""
-    replace_file(directory / NAME, manifest.model_dump_json(indent=2) + "\n", durable=True)
+    replace_file(directory / MANIFEST_FILE_NAME, manifest.model_dump_json(indent=2) + "\n", durable=True)
 
 
 def read_manifest(directory: Path) -> Manifest:
     """Read a manifest. Raises UsageError if there is none, or this version cannot read it."""
-    path = directory / NAME
+    path = directory / MANIFEST_FILE_NAME
     if path.exists() and not path.is_file():
         raise UsageError(f"cannot read {path}: it is no file")
     try:
         text = decoded(path.read_bytes())
     except FileNotFoundError:
         raise UsageError(
-            f"{directory} has no {NAME}: it is no export, or one that was not finished. `epochfence audit export` "
+            f"{directory} has no {MANIFEST_FILE_NAME}: it is no export, or one that was not finished. `epochfence audit export` "
             "writes the manifest last"
         ) from None
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     except TextError as error:
         raise UsageError(f"cannot read {path}: {error}") from None
-    version = _version(path, text)
+    version = _parse_format_version(path, text)
     if version != FORMAT_VERSION:
         raise UsageError(
             f"{path} has format_version {version}, and this version reads {FORMAT_VERSION}: use a newer epochfence"
@@ -217,43 +219,49 @@ def read_manifest(directory: Path) -> Manifest:
     try:
         manifest = Manifest.model_validate_json(text)
     except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(map(str, first["loc"]))[:_PLACE_CHARACTERS]
-        raise UsageError(f"{path} is damaged: {where}: {first['msg']}") from None
-    _check(path, manifest)
+        first_error = error.errors()[0]
+        location = ".".join(map(str, first_error["loc"]))[:_MAX_ERROR_LOCATION_CHARS]
+        raise UsageError(f"{path} is damaged: {location}: {first_error['msg']}") from None
+    _validate_manifest(path, manifest)
     return manifest
 
 
-def _version(path: Path, text: str) -> Any:
+def _parse_format_version(path: Path, text: str) -> Any:
     try:
-        said = json.loads(text)
+        document = json.loads(text)
     except (ValueError, RecursionError):
         raise UsageError(f"{path} is no JSON") from None
-    if not isinstance(said, dict) or said.get("format") != FORMAT or not isinstance(said.get("format_version"), int):
+    if (
+        not isinstance(document, dict)
+        or document.get("format") != FORMAT
+        or not isinstance(document.get("format_version"), int)
+    ):
         raise UsageError(f"{path} is not the manifest of an export")
-    return said["format_version"]
+    return document["format_version"]
 
 
-def _check(path: Path, manifest: Manifest) -> None:
+def _validate_manifest(path: Path, manifest: Manifest) -> None:
     """Raise UsageError for a newer rules version, or if the partitions, files and topics are inconsistent."""
     if manifest.rules_version > RULES_VERSION:
         raise UsageError(
             f"{path}: its decisions were made under rules_version {manifest.rules_version}, and this version knows "
             f"{RULES_VERSION}: use a newer epochfence"
         )
-    numbers = [partition.number for partition in manifest.partitions]
-    if not numbers:
+    partition_ids = [partition.number for partition in manifest.partitions]
+    if not partition_ids:
         raise UsageError(f"{path} is damaged: it names no partition")
-    places = [(file.topic, file.partition) for file in manifest.files]
+    topic_partitions = [(file.topic, file.partition) for file in manifest.files]
     # The epoch table is optional: exports with an upper bound omit it.
-    needed = {(topic, number) for topic in (*INPUT_TOPICS, DECISIONS) for number in numbers} | {(SCHEMAS, 0)}
-    allowed = needed | {(EPOCH_TABLE, number) for number in numbers}
-    ids = set(CALL_TOPICS) - {EPOCH_TABLE}
+    required = {(topic, partition_id) for topic in (*INPUT_TOPICS, DECISIONS) for partition_id in partition_ids} | {
+        (SCHEMAS, 0)
+    }
+    allowed = required | {(EPOCH_TABLE, partition_id) for partition_id in partition_ids}
+    topics_with_ids = set(CALL_TOPICS) - {EPOCH_TABLE}
     if (
-        len(set(numbers)) != len(numbers)
-        or max(numbers) >= manifest.partition_count
-        or len(set(places)) != len(places)
-        or not needed <= set(places) <= allowed
-        or not ids <= manifest.topic_ids.keys()
+        len(set(partition_ids)) != len(partition_ids)
+        or max(partition_ids) >= manifest.partition_count
+        or len(set(topic_partitions)) != len(topic_partitions)
+        or not required <= set(topic_partitions) <= allowed
+        or not topics_with_ids <= manifest.topic_ids.keys()
     ):
         raise UsageError(f"{path} is damaged: its partitions, files and topics do not fit together")

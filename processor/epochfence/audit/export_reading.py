@@ -17,11 +17,11 @@ from pathlib import Path
 from stat import S_ISREG
 from typing import Generic, TypeVar
 
-from epochfence.audit.archive import Archive, ClusterArchive, Extent, FileArchive, archive_of
-from epochfence.audit.erasure import marked
+from epochfence.audit.archive import Archive, ClusterSource, Extent, FileSource, open_source_log
+from epochfence.audit.erasure import mark_erased
 from epochfence.audit.export_files import ContainerReader, RecordDecoder
-from epochfence.audit.export_manifest import NAME, ExportedFile, read_manifest
-from epochfence.audit.time_ranges import offset_at
+from epochfence.audit.export_manifest import MANIFEST_FILE_NAME, ExportedFile, read_manifest
+from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.history import FileHistory
 from epochfence.log.file.paths import address_of, default_path
@@ -36,15 +36,15 @@ from epochfence.wire.fingerprint import fingerprint_key, is_under_its_key
 
 log = Log()
 
-_DIGITS = 6
-WITHOUT_BODIES = "-without-bodies"
-_SEGMENT = re.compile(rf"[0-9]{{{_DIGITS}}}({WITHOUT_BODIES}|-erased-before-[0-9]+)?")
-_NOTHING = Bounds(0, 0)
+_SEGMENT_DIGITS = 6
+WITHOUT_BODIES_SUFFIX = "-without-bodies"
+_SEGMENT_PATTERN = re.compile(rf"[0-9]{{{_SEGMENT_DIGITS}}}({WITHOUT_BODIES_SUFFIX}|-erased-before-[0-9]+)?")
+_EMPTY_BOUNDS = Bounds(0, 0)
 
-Own = TypeVar("Own", FileHistory, KafkaHistory)
+LiveHistoryT = TypeVar("LiveHistoryT", FileHistory, KafkaHistory)
 
 
-class DirectoryArchive:
+class ExportSource:
     """An `Archive` that reads one export from its directory."""
 
     def __init__(self, directory: Path) -> None:
@@ -57,118 +57,118 @@ class DirectoryArchive:
             for partition in sorted(manifest.partitions, key=lambda partition: partition.number)
         }
         self._files = {(file.topic, file.partition): _ExportFileReader(directory, file) for file in manifest.files}
-        registered = {int(number): text for number, text in manifest.registry_schemas.items()}
-        self.lookup: SchemaLookup = _ExportedSchemas(self._files[SCHEMAS, 0], registered)
+        registry_schemas = {int(schema_id): text for schema_id, text in manifest.registry_schemas.items()}
+        self.lookup: SchemaLookup = _ExportedSchemas(self._files[SCHEMAS, 0], registry_schemas)
 
     def check_files(self) -> None:
         """Raises LogError if any file differs from the manifest."""
         for file in self._files.values():
-            file.check()
+            file.open_verified()
 
     def partition(self, number: int) -> PartitionHistory:
         if number not in self.partitions:
-            there = ", ".join(map(str, self.partitions))
-            raise UsageError(f"partition {number} is not in the export, which has {there or 'none'}")
-        return _PartitionFiles(self.prefix, number, self._files)
+            available = ", ".join(map(str, self.partitions))
+            raise UsageError(f"partition {number} is not in the export, which has {available or 'none'}")
+        return _ExportHistory(self.prefix, number, self._files)
 
 
-class _PartitionFiles:
+class _ExportHistory:
     """One partition of an export. A topic that was not exported reads as empty."""
 
-    def __init__(self, prefix: str, number: int, files: Mapping[tuple[str, int], "_ExportFileReader"]) -> None:
+    def __init__(self, prefix: str, partition: int, files: Mapping[tuple[str, int], "_ExportFileReader"]) -> None:
         self._prefix = prefix
-        self._number = number
+        self._partition = partition
         self._files = files
 
-    def _file(self, topic: str) -> "_ExportFileReader | None":
-        return self._files.get((topic.removeprefix(self._prefix), self._number))
+    def _get_reader(self, topic: str) -> "_ExportFileReader | None":
+        return self._files.get((topic.removeprefix(self._prefix), self._partition))
 
     def bounds(self, topic: str) -> Bounds:
-        file = self._file(topic)
+        file = self._get_reader(topic)
         if file is None:
-            return _NOTHING
+            return _EMPTY_BOUNDS
         return file.bounds
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        file = self._file(topic)
+        file = self._get_reader(topic)
         if file is None:
             return iter(())
         return file.read(start, end)
 
 
 class _ExportFileReader:
-    def __init__(self, directory: Path, manifest: ExportedFile) -> None:
-        self._path = directory / manifest.path
-        self._manifest = manifest
-        self.bounds = Bounds(manifest.first_offset, manifest.next_offset)
+    def __init__(self, directory: Path, manifest_entry: ExportedFile) -> None:
+        self._path = directory / manifest_entry.path
+        self._manifest_entry = manifest_entry
+        self.bounds = Bounds(manifest_entry.first_offset, manifest_entry.next_offset)
         self._container: ContainerReader | None = None
-        self._blocks: list[tuple[int, int]] = []
+        self._block_index: list[tuple[int, int]] = []
         """(first offset, byte position) of each block seen so far, so that later reads can seek."""
         try:
-            there = self._path.stat()
+            file_stat = self._path.stat()
         except OSError as error:
             raise LogError(f"{self._path}: a file of the export is missing ({error.strerror})") from None
-        if not S_ISREG(there.st_mode):
+        if not S_ISREG(file_stat.st_mode):
             raise LogError(f"{self._path}: a file of the export is missing: a folder or a device has its name")
-        size = there.st_size
-        if size != manifest.size_bytes:
-            raise LogError(f"{self._path} has {size} bytes, and the manifest says {manifest.size_bytes}")
+        size = file_stat.st_size
+        if size != manifest_entry.size_bytes:
+            raise LogError(f"{self._path} has {size} bytes, and the manifest says {manifest_entry.size_bytes}")
 
     def read(self, start: int, end: int) -> Iterator[LogRecord]:
         """Yield the records with offsets in [start, end). Raises LogError if the file contradicts the manifest."""
-        container = self.check()
+        container = self.open_verified()
         try:
             decoder = RecordDecoder(container.schema)
         except ValueError as error:
             raise LogError(f"{self._path}: {error}") from None
         # Seek to the last indexed block that starts at or before `start`.
-        known = bisect_right(self._blocks, (start, sys.maxsize)) - 1
-        if known >= 0:
-            offset, position = self._blocks[known]
+        index_slot = bisect_right(self._block_index, (start, sys.maxsize)) - 1
+        if index_slot >= 0:
+            offset, position = self._block_index[index_slot]
         else:
             offset = -1
-            position = container.first_block
-        first_block = known <= 0
-        previous = offset - 1
+            position = container.first_block_position
+        is_from_start = index_slot <= 0
+        previous_offset = offset - 1
         count = 0
         try:
-            for block in container.blocks(position):
-                new = True
-                for record in decoder.records(block):
-                    if new:
-                        self._remember_block(record.offset, block.position)
-                        new = False
-                    if not max(previous + 1, self.bounds.earliest) <= record.offset < self.bounds.high_watermark:
+            for block in container.read_blocks(position):
+                is_first_in_block = True
+                for record in decoder.decode_block(block):
+                    if is_first_in_block:
+                        self._index_block(record.offset, block.position)
+                        is_first_in_block = False
+                    if not max(previous_offset + 1, self.bounds.earliest) <= record.offset < self.bounds.high_watermark:
                         raise LogError(
                             f"{self._path}: offset {record.offset} is out of order, or not in the range that the "
                             "manifest states"
                         )
-                    previous = record.offset
-                    if previous >= end:
+                    previous_offset = record.offset
+                    if previous_offset >= end:
                         return
                     count += 1
-                    if previous >= start:
+                    if previous_offset >= start:
                         yield record
         except DecodeError as error:
             raise LogError(f"{self._path}: {error}") from None
-        if first_block and count != self._manifest.records:
-            raise LogError(f"{self._path} has {count} records, and the manifest says {self._manifest.records}")
+        if is_from_start and count != self._manifest_entry.records:
+            raise LogError(f"{self._path} has {count} records, and the manifest says {self._manifest_entry.records}")
 
-    def _remember_block(self, offset: int, position: int) -> None:
-        if not self._blocks or position > self._blocks[-1][1]:
-            self._blocks.append((offset, position))
+    def _index_block(self, offset: int, position: int) -> None:
+        if not self._block_index or position > self._block_index[-1][1]:
+            self._block_index.append((offset, position))
 
-    def check(self) -> ContainerReader:
+    def open_verified(self) -> ContainerReader:
         """Return the container, verifying its SHA-256 on first use. Raises LogError if the file is corrupt."""
         if self._container is not None:
             return self._container
         try:
             with self._path.open("rb") as file:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()
-            if digest != self._manifest.sha256:
+            if digest != self._manifest_entry.sha256:
                 raise LogError(
                     f"{self._path} was changed after it was exported: its SHA-256 is {digest}, and the manifest says "
-                    f"{self._manifest.sha256}"
+                    f"{self._manifest_entry.sha256}"
                 )
             self._container = ContainerReader(self._path)
         except OSError as error:
@@ -179,22 +179,22 @@ class _ExportFileReader:
 class _ExportedSchemas:
     """A `SchemaLookup` over the writer schemas stored in an export."""
 
-    def __init__(self, file: _ExportFileReader, registered: Mapping[int, str]) -> None:
+    def __init__(self, file: _ExportFileReader, registry_schemas: Mapping[int, str]) -> None:
         self._file = file
-        self._registered = registered
-        self._known: dict[str, str] | None = None
+        self._registry_schemas = registry_schemas
+        self._schemas_by_fingerprint: dict[str, str] | None = None
 
     def by_fingerprint(self, fingerprint: bytes) -> str | None:
-        if self._known is None:
-            self._known = {}
+        if self._schemas_by_fingerprint is None:
+            self._schemas_by_fingerprint = {}
             for record in self._file.read(*self._file.bounds):
                 key, text = ((data or b"").decode("utf-8", "replace") for data in (record.key, record.value))
                 if is_under_its_key(key, text):
-                    self._known[key] = text
-        return self._known.get(fingerprint_key(fingerprint))
+                    self._schemas_by_fingerprint[key] = text
+        return self._schemas_by_fingerprint.get(fingerprint_key(fingerprint))
 
     def by_registry_id(self, schema_id: int) -> str | None:
-        return self._registered.get(schema_id)
+        return self._registry_schemas.get(schema_id)
 
 
 # ---- archive segments ------------------------------------------------------------------------------------------------
@@ -203,238 +203,244 @@ class _ExportedSchemas:
 # If several directories share a number, the one that sorts last is current.
 
 
-def segment_name(number: int, erased_before_ms: int | None = None, *, is_all_erased: bool = False) -> str:
-    ending = ""
+def format_segment_name(number: int, erased_before_ms: int | None = None, *, is_all_erased: bool = False) -> str:
+    suffix = ""
     if erased_before_ms is not None:
-        ending = f"-erased-before-{erased_before_ms:013}"
-    return f"{number:0{_DIGITS}}{WITHOUT_BODIES if is_all_erased else ending}"
+        suffix = f"-erased-before-{erased_before_ms:013}"
+    return f"{number:0{_SEGMENT_DIGITS}}{WITHOUT_BODIES_SUFFIX if is_all_erased else suffix}"
 
 
-def segment_number(path: Path) -> int:
-    return int(path.name[:_DIGITS])
+def parse_segment_number(path: Path) -> int:
+    return int(path.name[:_SEGMENT_DIGITS])
 
 
-def _named_like_segments(folder: Path) -> list[Path]:
-    return sorted(path for path in folder.glob("[0-9]*") if _SEGMENT.fullmatch(path.name))
+def _list_all_segment_versions(directory: Path) -> list[Path]:
+    return sorted(path for path in directory.glob("[0-9]*") if _SEGMENT_PATTERN.fullmatch(path.name))
 
 
-def segments_in(folder: Path) -> list[Path]:
+def list_segments(directory: Path) -> list[Path]:
     """Return the current version of each segment, oldest first."""
-    return list({segment_number(path): path for path in _named_like_segments(folder)}.values())
+    return list({parse_segment_number(path): path for path in _list_all_segment_versions(directory)}.values())
 
 
-def outdated_segments_in(folder: Path) -> set[Path]:
+def list_superseded_segments(directory: Path) -> set[Path]:
     """Return the segments that an erased copy has replaced."""
-    return set(_named_like_segments(folder)) - set(segments_in(folder))
+    return set(_list_all_segment_versions(directory)) - set(list_segments(directory))
 
 
-class ArchiveFolder:
+class SegmentedArchive:
     """An `Archive` that concatenates the segments in a directory, without the live log.
 
     Raises UsageError if this version cannot read a segment, and LogError if a file is incomplete.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._opened = lru_cache(maxsize=None)(DirectoryArchive)
-        paths = segments_in(folder)
-        first = self._opened(paths[0])
-        last = self._opened(paths[-1])
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._open_segment = lru_cache(maxsize=None)(ExportSource)
+        paths = list_segments(directory)
+        first = self._open_segment(paths[0])
+        last = self._open_segment(paths[-1])
         self.prefix = last.prefix
         self.facts = last.facts
         self.lookup = last.lookup
         self.partitions: Mapping[int, Extent] = {
-            number: extent._replace(begins_after=first.partitions[number].begins_after)
-            for number, extent in last.partitions.items()
+            partition: extent._replace(begins_after=first.partitions[partition].begins_after)
+            for partition, extent in last.partitions.items()
         }
-        self.first = first
+        self.first_segment = first
 
     def partition(self, number: int) -> PartitionHistory:
-        return _Segments(self, number)
+        return _ArchivedHistory(self, number)
 
-    def segments(self) -> Iterator[tuple[Path, DirectoryArchive]]:
+    def iter_segments(self) -> Iterator[tuple[Path, ExportSource]]:
         """List the directory afresh, and open each segment lazily."""
-        for path in segments_in(self._folder):
-            segment = self._opened(path)
+        for path in list_segments(self._directory):
+            segment = self._open_segment(path)
             if segment.facts != self.facts:
-                raise LogError(f"{path} belongs to another log than the last segment of {self._folder}")
+                raise LogError(f"{path} belongs to another log than the last segment of {self._directory}")
             yield path, segment
 
 
-class _Segments:
+class _ArchivedHistory:
     """One partition across all segments."""
 
-    def __init__(self, folder: ArchiveFolder, number: int) -> None:
-        self._folder = folder
-        self._number = number
+    def __init__(self, archive: SegmentedArchive, partition: int) -> None:
+        self._archive = archive
+        self._partition = partition
 
-    def earliest(self, topic: str) -> int:
+    def find_earliest_offset(self, topic: str) -> int:
         """Return the first offset after the last gap. Kafka retention can delete inputs before they are archived."""
-        earliest, end = self._folder.first.partition(self._number).bounds(topic)
-        if topic not in self._folder.facts.input_topics:
+        earliest, end = self._archive.first_segment.partition(self._partition).bounds(topic)
+        if topic not in self._archive.facts.input_topics:
             return earliest
-        for _, segment in self._folder.segments():
-            first, after = segment.partition(self._number).bounds(topic)
-            if first > end:
-                earliest = first
-            end = after
+        for _, segment in self._archive.iter_segments():
+            segment_start, segment_end = segment.partition(self._partition).bounds(topic)
+            if segment_start > end:
+                earliest = segment_start
+            end = segment_end
         return earliest
 
     def bounds(self, topic: str) -> Bounds:
-        *_, (_, last) = self._folder.segments()
-        return Bounds(self.earliest(topic), last.partition(self._number).bounds(topic).high_watermark)
+        *_, (_, last) = self._archive.iter_segments()
+        return Bounds(self.find_earliest_offset(topic), last.partition(self._partition).bounds(topic).high_watermark)
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
         """Return the offset of the first record at or after `timestamp_ms`."""
-        for _, segment in reversed(list(self._folder.segments())):
-            history = segment.partition(self._number)
+        for _, segment in reversed(list(self._archive.iter_segments())):
+            history = segment.partition(self._partition)
             first = next(history.read(topic, *history.bounds(topic)), None)
             if first is not None and first.timestamp_ms < timestamp_ms:
-                return offset_at(history, topic, timestamp_ms)
-        return self.earliest(topic)
+                return fetch_offset_for_time(history, topic, timestamp_ms)
+        return self.find_earliest_offset(topic)
 
-    def read(self, topic: str, start: int, end: int, *, to_the_end: bool = False) -> Iterator[LogRecord]:
+    def read(self, topic: str, start: int, end: int, *, require_complete: bool = False) -> Iterator[LogRecord]:
         """Raises LogError if a segment is missing or, with `require_complete`, if the segments stop before `end`."""
-        start = max(start, self.earliest(topic))
+        start = max(start, self.find_earliest_offset(topic))
         if start >= end:
             return
-        for path, segment in self._folder.segments():
-            history = segment.partition(self._number)
-            first, after = history.bounds(topic)
-            if first > start:
-                raise LogError(f"the segment before {path} is missing: it has {topic}[{self._number}]@{start}")
-            if start < after:
+        for path, segment in self._archive.iter_segments():
+            history = segment.partition(self._partition)
+            segment_start, segment_end = history.bounds(topic)
+            if segment_start > start:
+                raise LogError(f"the segment before {path} is missing: it has {topic}[{self._partition}]@{start}")
+            if start < segment_end:
                 yield from history.read(topic, start, end)
-                start = after
+                start = segment_end
             if start >= end:
                 return
-        if to_the_end:
-            raise LogError(f"the newest segments of the archive are missing: they have {topic}[{self._number}]@{start}")
+        if require_complete:
+            raise LogError(
+                f"the newest segments of the archive are missing: they have {topic}[{self._partition}]@{start}"
+            )
 
 
 class LogWithArchive:
     """An `Archive` that reads a log's archived records, followed by its live ones."""
 
-    def __init__(self, log: Archive, folder: ArchiveFolder) -> None:
+    def __init__(self, log: Archive, archive: SegmentedArchive) -> None:
         self.log = log
-        self._folder = folder
+        self._archive = archive
         self.prefix = log.prefix
         self.facts = log.facts
         self.lookup = log.lookup
         self.partitions: Mapping[int, Extent] = {
-            number: Extent(extent.begins_after) for number, extent in folder.partitions.items()
+            partition: Extent(extent.begins_after) for partition, extent in archive.partitions.items()
         }
 
     def partition(self, number: int) -> PartitionHistory:
-        old = _Segments(self._folder, number)
-        own = self.log.partition(number)
-        if isinstance(own, FileHistory):
-            return _JoinedFile(old, own, self.log)
-        assert isinstance(own, KafkaHistory)
-        return _JoinedCluster(old, own, self.facts)
+        archived = _ArchivedHistory(self._archive, number)
+        live = self.log.partition(number)
+        if isinstance(live, FileHistory):
+            return _JoinedFileHistory(archived, live, self.log)
+        assert isinstance(live, KafkaHistory)
+        return _JoinedKafkaHistory(archived, live, self.facts)
 
 
-class _Joined(Generic[Own]):
+class _JoinedHistory(Generic[LiveHistoryT]):
     """One partition of a `LogWithArchive`."""
 
-    def __init__(self, old: _Segments, own: Own, facts: TopicFacts) -> None:
-        self._old = old
-        self._facts = facts
-        self._own: Own = own
+    def __init__(self, archived: _ArchivedHistory, live: LiveHistoryT, topic_metadata: TopicFacts) -> None:
+        self._archive = archived
+        self._topic_metadata = topic_metadata
+        self._live: LiveHistoryT = live
 
-    def _with_old(self, topic: str, own: Bounds) -> Bounds:
+    def _extend_bounds(self, topic: str, live_bounds: Bounds) -> Bounds:
         """Extend the live bounds back to the start of the archive, unless retention left a gap between them."""
-        if topic not in (self._facts.decisions_topic, *self._facts.input_topics):
-            return own
-        old = self._old.bounds(topic)
-        is_after_retention = topic != self._facts.decisions_topic and old.high_watermark < own.earliest
-        if is_after_retention:
-            return own
-        return own._replace(earliest=min(own.earliest, old.earliest))
+        if topic not in (self._topic_metadata.decisions_topic, *self._topic_metadata.input_topics):
+            return live_bounds
+        archived_bounds = self._archive.bounds(topic)
+        has_retention_gap = (
+            topic != self._topic_metadata.decisions_topic and archived_bounds.high_watermark < live_bounds.earliest
+        )
+        if has_retention_gap:
+            return live_bounds
+        return live_bounds._replace(earliest=min(live_bounds.earliest, archived_bounds.earliest))
 
     def bounds(self, topic: str) -> Bounds:
-        return self._with_old(topic, self._own.bounds(topic))
+        return self._extend_bounds(topic, self._live.bounds(topic))
 
-    def _archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        return self._old.read(topic, start, end, to_the_end=True)
+    def _read_archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
+        return self._archive.read(topic, start, end, require_complete=True)
 
-    def _both(self, topic: str, start: int, end: int, own: Callable[[int], Iterator[LogRecord]]) -> Iterator[LogRecord]:
+    def _read_joined(
+        self, topic: str, start: int, end: int, read_live: Callable[[int], Iterator[LogRecord]]
+    ) -> Iterator[LogRecord]:
         """Yield the archived part of the range, then the rest from `read_live(start_offset)`."""
-        bounds = self._own.bounds(topic)
-        begin = bounds.earliest
-        if start < begin and self._with_old(topic, bounds).earliest < begin:
-            yield from self._archived(topic, start, min(begin, end))
-        yield from own(max(start, begin))
+        bounds = self._live.bounds(topic)
+        live_start = bounds.earliest
+        if start < live_start and self._extend_bounds(topic, bounds).earliest < live_start:
+            yield from self._read_archived(topic, start, min(live_start, end))
+        yield from read_live(max(start, live_start))
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        return self._both(topic, start, end, lambda at: self._own.read(topic, at, end))
+        return self._read_joined(topic, start, end, lambda offset: self._live.read(topic, offset, end))
 
     def offset_at(self, topic: str, timestamp_ms: int) -> int:
-        own = self._own.bounds(topic)
-        in_log = self._own.offset_at(topic, timestamp_ms)
-        earliest = self._with_old(topic, own).earliest
-        if earliest == own.earliest or in_log > own.earliest:
-            return in_log
-        old = self._old.offset_at(topic, timestamp_ms)
-        if old < own.earliest:
-            return max(earliest, old)
-        return in_log
+        live_bounds = self._live.bounds(topic)
+        live_offset = self._live.find_offset_by_time(topic, timestamp_ms)
+        earliest = self._extend_bounds(topic, live_bounds).earliest
+        if earliest == live_bounds.earliest or live_offset > live_bounds.earliest:
+            return live_offset
+        archived_offset = self._archive.find_offset_by_time(topic, timestamp_ms)
+        if archived_offset < live_bounds.earliest:
+            return max(earliest, archived_offset)
+        return live_offset
 
 
-class _JoinedCluster(_Joined[KafkaHistory]):
+class _JoinedKafkaHistory(_JoinedHistory[KafkaHistory]):
     def stable_end(self, topic: str) -> int:
-        return self._own.stable_end(topic)
+        return self._live.stable_end(topic)
 
 
-class _JoinedFile(_Joined[FileHistory]):
+class _JoinedFileHistory(_JoinedHistory[FileHistory]):
     """A joined partition of a log file. Searches filter only the live records, and return all archived ones."""
 
-    def __init__(self, old: _Segments, own: FileHistory, log: Archive) -> None:
-        super().__init__(old, own, log.facts)
+    def __init__(self, archived: _ArchivedHistory, live: FileHistory, log: Archive) -> None:
+        super().__init__(archived, live, log.facts)
         self._decoder = OutputDecoder(log.lookup)
 
-    def _archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
+    def _read_archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         """Prefer the records that the log file retained, because the archived copies may have been erased."""
-        kept = self._own.kept(topic, start, end)
-        waiting = next(kept, None)
-        for record in super()._archived(topic, start, end):
-            while waiting is not None and waiting.offset < record.offset:
-                waiting = next(kept, None)
-            if waiting is None or waiting.offset != record.offset:
+        retained_records = self._live.kept(topic, start, end)
+        retained = next(retained_records, None)
+        for record in super()._read_archived(topic, start, end):
+            while retained is not None and retained.offset < record.offset:
+                retained = next(retained_records, None)
+            if retained is None or retained.offset != record.offset:
                 yield record
-            elif waiting.key == record.key:
-                yield waiting
+            elif retained.key == record.key:
+                yield retained
             else:
                 # The keys differ only for a ledger record whose name was erased in the archive.
-                yield marked(waiting, self._decoder)
+                yield mark_erased(retained, self._decoder)
 
     def with_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
-        return self._both(topic, start, end, lambda at: self._own.with_keys(topic, at, end, keys))
+        return self._read_joined(topic, start, end, lambda offset: self._live.with_keys(topic, offset, end, keys))
 
     def containing(self, topic: str, start: int, end: int, parts: Collection[bytes]) -> Iterator[LogRecord]:
-        return self._both(topic, start, end, lambda at: self._own.containing(topic, at, end, parts))
+        return self._read_joined(topic, start, end, lambda offset: self._live.containing(topic, offset, end, parts))
 
     def unfinished(self) -> Iterator[LogRecord]:
-        return self._own.unfinished()
+        return self._live.unfinished()
 
 
 # ---- opening ----------------------------------------------------------------------------------------------------
 
 
-def with_its_archive(archive: Archive) -> Archive:
+def attach_archive(source_log: Archive) -> Archive:
     """Join a log with its archived records, if any. If their directory is missing, warn and return the log alone."""
     path = None
-    if isinstance(archive, FileArchive | ClusterArchive):
-        path = archive.archive_folder
+    if isinstance(source_log, FileSource | ClusterSource):
+        path = source_log.archive_directory
     if path is None:
-        return archive
-    if not segments_in(path):
+        return source_log
+    if not list_segments(path):
         log.warning("the archive of this log is missing, so older calls are left out", path=str(path))
-        return archive
-    folder = ArchiveFolder(path)
-    if folder.facts != archive.facts:
+        return source_log
+    segments = SegmentedArchive(path)
+    if segments.facts != source_log.facts:
         raise LogError(f"{path} has the archive of another log")
-    return LogWithArchive(archive, folder)
+    return LogWithArchive(source_log, segments)
 
 
 def open_cluster(settings: Settings | None = None) -> Archive:
@@ -453,7 +459,7 @@ def open_cluster(settings: Settings | None = None) -> Archive:
         if not path.exists():
             raise UsageError("no log is named: set bootstrap_servers or log, or their EPOCHFENCE_… variables")
         address = address_of(path)
-    return with_its_archive(archive_of(settings, address))
+    return attach_archive(open_source_log(settings, address))
 
 
 def open_export(directory: Path | str) -> Archive:
@@ -462,7 +468,7 @@ def open_export(directory: Path | str) -> Archive:
     Raises UsageError if this version cannot read the export, LogError if a file is incomplete.
     """
     directory = Path(directory)
-    is_archive = not (directory / NAME).exists() and segments_in(directory)
+    is_archive = not (directory / MANIFEST_FILE_NAME).exists() and list_segments(directory)
     if is_archive:
-        return ArchiveFolder(directory)
-    return DirectoryArchive(directory)
+        return SegmentedArchive(directory)
+    return ExportSource(directory)

@@ -10,18 +10,18 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive, Decided, lacking, read_decisions
+from epochfence.audit.archive import Archive, Decided, describe_missing_data, read_decisions
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
-from epochfence.audit.what_if import LIMIT, Position
+from epochfence.audit.what_if import CAVEAT, Position
 from epochfence.protocol.ledgers import is_about_ledger
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter, NaiveState
 from epochfence.wire.routing import partition_of
 
-GHOSTS_OF_A_CALL = 20
+MAX_GHOSTS_PER_CALL = 20
 """Further ghost writes are counted but not stored."""
 
-_COMMITTED_RESULTS = {Outcome.SUCCESS: NaiveState.HELD, Outcome.FAILURE: NaiveState.FAILED}
+_STATE_BY_OUTCOME = {Outcome.SUCCESS: NaiveState.HELD, Outcome.FAILURE: NaiveState.FAILED}
 
 
 class GhostWrite(NamedTuple):
@@ -84,7 +84,7 @@ class LastWriterWins:
             "type": "what_if",
             "prefix": self.prefix,
             "change": "the last writer wins",
-            "limit": LIMIT,
+            "limit": CAVEAT,
             "partitions": list(self.partitions),
             "lacks": self.lacks,
             "decisions": self.decisions,
@@ -121,35 +121,35 @@ def last_writer_wins(
 
     Raises LogError if a decision is missing or corrupt, and ClusterError if the cluster is unreachable.
     """
-    numbers = tuple(archive.partitions if partitions is None else partitions)
+    partition_ids = tuple(archive.partitions if partitions is None else partitions)
     if call_id is not None:
-        numbers = (partition_of(call_id.encode(), archive.facts.partition_count),)
-    result = LastWriterWins(archive.prefix, numbers, lacking(archive, numbers, within))
-    for number in numbers:
-        _PartitionRun(number, result, call_id).run(read_decisions(archive, number, within))
+        partition_ids = (partition_of(call_id.encode(), archive.facts.partition_count),)
+    result = LastWriterWins(archive.prefix, partition_ids, describe_missing_data(archive, partition_ids, within))
+    for partition in partition_ids:
+        _PartitionSimulation(partition, result, call_id).run(read_decisions(archive, partition, within))
     result.differing.sort(key=lambda call: (call.first_seq, call.partition))
     return result
 
 
-class _PartitionRun:
+class _PartitionSimulation:
     """Simulates one partition and adds the differences to `result`."""
 
-    def __init__(self, number: int, result: LastWriterWins, call_id: str | None) -> None:
-        self._number = number
+    def __init__(self, partition: int, result: LastWriterWins, call_id: str | None) -> None:
+        self._partition = partition
         self._result = result
         self._call_id = call_id
-        self._naive = LastWriter()
-        self._ghosts: dict[str, LastWriterCall] = {}
+        self._last_writer = LastWriter()
+        self._differing_calls: dict[str, LastWriterCall] = {}
         self._committed: dict[str, tuple[int, NaiveState]] = {}
         """call_id -> (seq of the latest decision, real outcome), for committed calls."""
 
     def run(self, decisions: Iterable[Decided]) -> None:
         for decided in decisions:
             if self._call_id in (None, decided.decision.call_id):
-                self._take_decision(decided)
-        self._end()
+                self._apply(decided)
+        self._compare_final_states()
 
-    def _take_decision(self, decided: Decided) -> None:
+    def _apply(self, decided: Decided) -> None:
         """Feed the event to the naive planner, and track the call's real outcome."""
         decision = decided.decision
         call_id = decided.decision.call_id
@@ -158,40 +158,42 @@ class _PartitionRun:
         self._result.decisions += 1
         if decision.event is EventType.NONE:
             return
-        if self._naive.hear(call_id, decision.event, decision.outcome).ghost:
-            self._note_ghost_write(decided)
+        if self._last_writer.hear(call_id, decision.event, decision.outcome).ghost:
+            self._record_ghost_write(decided)
         if decision.status is Status.CANCELLED or decision.committed_by is CommittedBy.COMPENSATION:
             self._committed[call_id] = (decision.seq, NaiveState.RELEASED)
-        elif decision.committed_outcome in _COMMITTED_RESULTS:
-            self._committed[call_id] = (decision.seq, _COMMITTED_RESULTS[decision.committed_outcome])
+        elif decision.committed_outcome in _STATE_BY_OUTCOME:
+            self._committed[call_id] = (decision.seq, _STATE_BY_OUTCOME[decision.committed_outcome])
         elif decision.status is not None:
             # Not committed. Any stored outcome belongs to an earlier use of this call_id.
             self._committed.pop(call_id, None)
 
-    def _note_ghost_write(self, decided: Decided) -> None:
+    def _record_ghost_write(self, decided: Decided) -> None:
         decision = decided.decision
-        at = decided.decision.input
+        input_ref = decided.decision.input
         if decision.verdict is Verdict.REJECT:
             self._result.rejected += 1
         else:
             self._result.accepted += 1
-        call = self._ghosts.get(decision.call_id)
+        call = self._differing_calls.get(decision.call_id)
         if call is None:
-            call = self._ghosts[decision.call_id] = LastWriterCall(self._number, decision.call_id, decision.seq)
+            call = self._differing_calls[decision.call_id] = LastWriterCall(
+                self._partition, decision.call_id, decision.seq
+            )
         call.count += 1
-        if len(call.ghosts) < GHOSTS_OF_A_CALL:
-            position = Position(at.topic, at.partition, at.offset)
+        if len(call.ghosts) < MAX_GHOSTS_PER_CALL:
+            position = Position(input_ref.topic, input_ref.partition, input_ref.offset)
             call.ghosts.append(
                 GhostWrite(decision.seq, position, decided.timestamp_ms, decision.verdict, decision.reason)
             )
 
-    def _end(self) -> None:
+    def _compare_final_states(self) -> None:
         for call_id, (seq, state) in self._committed.items():
-            if call_id not in self._ghosts and self._naive.states.get(call_id) is not state:
-                self._ghosts[call_id] = LastWriterCall(self._number, call_id, seq)
-            if call_id in self._ghosts:
-                self._ghosts[call_id].committed_end = state
-        for call_id, call in self._ghosts.items():
-            call.naive_end = self._naive.states.get(call_id)
-        self._result.calls += len(self._naive.states)
-        self._result.differing += self._ghosts.values()
+            if call_id not in self._differing_calls and self._last_writer.states.get(call_id) is not state:
+                self._differing_calls[call_id] = LastWriterCall(self._partition, call_id, seq)
+            if call_id in self._differing_calls:
+                self._differing_calls[call_id].committed_end = state
+        for call_id, call in self._differing_calls.items():
+            call.naive_end = self._last_writer.states.get(call_id)
+        self._result.calls += len(self._last_writer.states)
+        self._result.differing += self._differing_calls.values()

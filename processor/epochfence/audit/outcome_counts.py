@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from epochfence.audit.stories import CLOCKS_DIFFER_MS
+from epochfence.audit.stories import MAX_CLOCK_SKEW_MS
 from epochfence.call_view import CallView, State
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.finishing import finished_by
@@ -22,8 +22,8 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status, Verdict
 from epochfence.stories.sentences import is_named, reason_of
 
-_AT_ONCE = 2_000
-_SHORT_ID_CHARACTERS = 60
+_BATCH_SIZE = 2_000
+_MAX_UNHASHED_ID_CHARS = 60
 """Up to this length, the id of a call's undo is simply UNDO_PREFIX + call_id, so it need not be stored."""
 _COLUMNS = "call_id, incarnation, tool, state, reason, unchecked, finished, at_ms"
 # Tables: `done` has a compact row per plain success (most calls), `running` the calls in flight, `others` all remaining
@@ -43,7 +43,7 @@ CREATE VIEW undos AS
     SELECT undo.call_id, undo.incarnation, undo.state, undo.reason,
         ifnull(max(CASE WHEN own.at_ms <= undo.at_ms THEN own.at_ms END), min(own.at_ms)) AS success_ms
     FROM successes AS own CROSS JOIN others AS undo
-    WHERE undo.call_id = own.undo_id AND own.at_ms <= undo.at_ms + {CLOCKS_DIFFER_MS} GROUP BY 1, 2;
+    WHERE undo.call_id = own.undo_id AND own.at_ms <= undo.at_ms + {MAX_CLOCK_SKEW_MS} GROUP BY 1, 2;
 CREATE VIEW calls ({_COLUMNS}) AS
     SELECT own.call_id, 0, own.tool, ifnull(undo.state, own.state), ifnull(undo.reason, own.reason), 0, own.finished,
         own.at_ms
@@ -57,7 +57,7 @@ CREATE VIEW calls ({_COLUMNS}) AS
 """
 
 
-class Wanted(NamedTuple):
+class OutcomeFilter(NamedTuple):
     """Conditions that a call must meet. The defaults match every call."""
 
     tool: str | None = None
@@ -69,13 +69,13 @@ class Wanted(NamedTuple):
     unresolved: bool = False
     """Only calls that are being undone or escalated."""
 
-    def fits(self, call: CallView) -> bool:
+    def matches(self, view: CallView) -> bool:
         return (
-            (self.tool is None or is_named(call.tool, self.tool))
-            and self.state in (None, call.state)
-            and (call.is_unchecked or not self.unanswered)
-            and (call.is_finished or not self.finished)
-            and (call.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.unresolved)
+            (self.tool is None or is_named(view.tool, self.tool))
+            and self.state in (None, view.state)
+            and (view.is_unchecked or not self.unanswered)
+            and (view.is_finished or not self.finished)
+            and (view.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.unresolved)
         )
 
 
@@ -89,7 +89,7 @@ class Group(NamedTuple):
     example: str
 
 
-class Overview:
+class CallIndex:
     """Pass each partition's decisions to `add` in order, then query. A context manager; not thread-safe.
 
     Methods raise UsageError if the temporary directory is full.
@@ -100,16 +100,16 @@ class Overview:
         self._db.create_function("is_named", 2, is_named, deterministic=True)
         self._db.executescript(_SCHEMA)
         self._running: dict[str, CallView] = {}
-        self._others: dict[tuple[str, int], CallView] = {}
-        self._done: list[tuple[str, str, int, str | None]] = []
+        self._pending_views: dict[tuple[str, int], CallView] = {}
+        self._pending_successes: list[tuple[str, str, int, str | None]] = []
 
-    def __enter__(self) -> "Overview":
+    def __enter__(self) -> "CallIndex":
         return self
 
     def __exit__(self, *_: object) -> None:
         self._db.close()
 
-    def take(self, decision: Decision) -> None:
+    def add(self, decision: Decision) -> None:
         """Apply the next decision. A call is indexed only if its state changes within the range."""
         if decision.status is None:
             return
@@ -118,68 +118,70 @@ class Overview:
                 return
             # Fast path for a plain success.
             if finished_by(decision) is None:
-                self._take_success(decision)
+                self._add_success(decision)
                 return
         key = decision.call_id, -1 if decision.incarnation is None else decision.incarnation
         if decision.incarnation is None and decision.call_seq == 1:
-            self._set_aside(key, -1 - decision.seq)
-        call = self._continued(key, decision) or CallView(decision.call_id)
-        call.take(decision)
-        if not call.has_state:
+            self._rekey_previous(key, -1 - decision.seq)
+        view = self._load_view(key, decision) or CallView(decision.call_id)
+        view.take(decision)
+        if not view.has_state:
             return
-        if call.status is Status.INFLIGHT:
-            self._running[call.call_id] = call
+        if view.status is Status.INFLIGHT:
+            self._running[view.call_id] = view
             return
-        self._others[key] = call
-        if len(self._others) >= _AT_ONCE:
-            self._write()
+        self._pending_views[key] = view
+        if len(self._pending_views) >= _BATCH_SIZE:
+            self._flush()
 
-    def _set_aside(self, key: tuple[str, int], unused: int) -> None:
+    def _rekey_previous(self, key: tuple[str, int], placeholder: int) -> None:
         """Move an earlier call to a unique key. All calls cancelled before opening share the incarnation -1."""
-        if key in self._others:
-            self._others[key[0], unused] = self._others.pop(key)
-        self._rows("UPDATE others SET incarnation = ? WHERE call_id = ? AND incarnation = ?", unused, *key)
+        if key in self._pending_views:
+            self._pending_views[key[0], placeholder] = self._pending_views.pop(key)
+        self._execute("UPDATE others SET incarnation = ? WHERE call_id = ? AND incarnation = ?", placeholder, *key)
 
-    def _take_success(self, decision: Decision) -> None:
+    def _add_success(self, decision: Decision) -> None:
         call_id = decision.call_id
-        call = self._running.pop(call_id, None)
-        at_ms = decision.input.timestamp_ms if call is None else call.began_ms
-        tool = decision.tool or ("" if call is None else call.tool)
-        self._done.append((call_id, tool, at_ms, None if len(call_id) <= _SHORT_ID_CHARACTERS else undo_id(call_id)))
-        if len(self._done) >= _AT_ONCE:
-            self._write()
+        view = self._running.pop(call_id, None)
+        started_ms = decision.input.timestamp_ms if view is None else view.began_ms
+        tool = decision.tool or ("" if view is None else view.tool)
+        self._pending_successes.append(
+            (call_id, tool, started_ms, None if len(call_id) <= _MAX_UNHASHED_ID_CHARS else undo_id(call_id))
+        )
+        if len(self._pending_successes) >= _BATCH_SIZE:
+            self._flush()
 
-    def _continued(self, key: tuple[str, int], decision: Decision) -> CallView | None:
+    def _load_view(self, key: tuple[str, int], decision: Decision) -> CallView | None:
         """Return the existing view of the decision's call, if any, and remove it from `_running`."""
         if decision.call_seq == 1:
             return None
-        call = self._running.pop(decision.call_id, None) or self._others.get(key)
-        if call is not None:
-            return call
-        rows = self._rows("SELECT view FROM others WHERE call_id = ? AND incarnation = ?", *key)
+        view = self._running.pop(decision.call_id, None) or self._pending_views.get(key)
+        if view is not None:
+            return view
+        rows = self._execute("SELECT view FROM others WHERE call_id = ? AND incarnation = ?", *key)
         # Safe to unpickle: only this object writes to the database.
         return pickle.loads(rows[0][0]) if rows else None
 
-    def _write(self) -> None:
-        others = ((*key, *_columns_of(call)) for key, call in self._others.items())
-        self._write_rows("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", others)
-        self._write_rows("INSERT INTO done VALUES (?, ?, ?, ?)", self._done)
-        self._others = {}
-        self._done = []
+    def _flush(self) -> None:
+        rows = ((*key, *_to_columns(view)) for key, view in self._pending_views.items())
+        self._execute_many("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+        self._execute_many("INSERT INTO done VALUES (?, ?, ?, ?)", self._pending_successes)
+        self._pending_views = {}
+        self._pending_successes = []
 
-    def _query(self, statement: str, *values: object) -> list[Any]:
-        self._write()
-        self._rows("DELETE FROM running")
-        running = ((call.call_id, call.tool, call.began_ms) for call in self._running.values())
-        self._write_rows("INSERT INTO running VALUES (?, ?, ?)", running)
-        return self._rows(statement, *values)
+    def _flush_and_execute(self, statement: str, *values: object) -> list[Any]:
+        self._flush()
+        self._execute("DELETE FROM running")
+        running = ((view.call_id, view.tool, view.began_ms) for view in self._running.values())
+        self._execute_many("INSERT INTO running VALUES (?, ?, ?)", running)
+        return self._execute(statement, *values)
 
-    def _rows(self, statement: str, *values: object) -> list[Any]:
-        with _disk_errors_named():
+    def _execute(self, statement: str, *values: object) -> list[Any]:
+        with _translate_disk_errors():
             return self._db.execute(statement, values).fetchall()
 
-    def _write_rows(self, statement: str, rows: Iterable[tuple[object, ...]]) -> None:
-        with _disk_errors_named():
+    def _execute_many(self, statement: str, rows: Iterable[tuple[object, ...]]) -> None:
+        with _translate_disk_errors():
             self._db.execute("BEGIN")
             try:
                 self._db.executemany(statement, rows)
@@ -188,42 +190,42 @@ class Overview:
 
     # ---- counts -----------------------------------------------------------------------------------------------------
 
-    def by_tool(self) -> dict[str, Counter[State]]:
+    def count_by_tool(self) -> dict[str, Counter[State]]:
         """Count each tool's calls by state, busiest tool first."""
         tools: dict[str, Counter[State]] = {}
-        for tool, state, count in self._query("SELECT tool, state, count(*) FROM calls GROUP BY 1, 2"):
+        for tool, state, count in self._flush_and_execute("SELECT tool, state, count(*) FROM calls GROUP BY 1, 2"):
             tools.setdefault(tool, Counter())[State(state)] = count
         return dict(sorted(tools.items(), key=lambda pair: (-pair[1].total(), pair[0])))
 
     def span_ms(self) -> int:
         """Return the time between the starts of the first and the last call."""
-        return int(self._query("SELECT ifnull(max(at_ms) - min(at_ms), 0) FROM calls")[0][0])
+        return int(self._flush_and_execute("SELECT ifnull(max(at_ms) - min(at_ms), 0) FROM calls")[0][0])
 
-    def over_time(self, width_ms: int) -> dict[int, Counter[State]]:
+    def count_over_time(self, width_ms: int) -> dict[int, Counter[State]]:
         """Count calls by start time and state. Keys are the start times of the non-empty buckets."""
         buckets: dict[int, Counter[State]] = {}
         statement = "SELECT at_ms / ?, state, count(*) FROM calls GROUP BY 1, 2 ORDER BY 1"
-        for number, state, count in self._query(statement, width_ms):
-            buckets.setdefault(number * width_ms, Counter())[State(state)] = count
+        for bucket_index, state, count in self._flush_and_execute(statement, width_ms):
+            buckets.setdefault(bucket_index * width_ms, Counter())[State(state)] = count
         return buckets
 
-    def groups(self) -> list[Group]:
+    def count_by_reason(self) -> list[Group]:
         """Group the calls that are neither running nor plain successes. Escalated calls come first."""
         # With max(), SQLite takes the bare column call_id from the row that has the maximum.
         statement = (
             "SELECT tool, state, reason, count(*), call_id, max(at_ms) FROM calls WHERE reason != '' GROUP BY 1, 2, 3"
         )
-        groups = [Group(row[0], State(row[1]), *row[2:5]) for row in self._query(statement)]
+        groups = [Group(row[0], State(row[1]), *row[2:5]) for row in self._flush_and_execute(statement)]
         return sorted(groups, key=lambda group: (-list(State).index(group.state), -group.calls, group))
 
-    def forget(self, before_ms: int) -> None:
+    def evict(self, before_ms: int) -> None:
         """Drop the calls that started before `before_ms` and are no longer running."""
-        self._query("DELETE FROM done WHERE at_ms < ?", before_ms)
-        self._rows("DELETE FROM others WHERE at_ms < ?", before_ms)
+        self._flush_and_execute("DELETE FROM done WHERE at_ms < ?", before_ms)
+        self._execute("DELETE FROM others WHERE at_ms < ?", before_ms)
 
     # ---- search ------------------------------------------------------------------------------------------------------
 
-    def mark(self, marks: Iterable[tuple[str, int, bool]]) -> tuple[int, int]:
+    def add_matches(self, matches: Iterable[tuple[str, int, bool]]) -> tuple[int, int]:
         """Store text search matches, given as (call_id, timestamp_ms, is_whole_word).
 
         Returns the number of matching calls, and how many of them have a whole-word match.
@@ -232,40 +234,51 @@ class Overview:
             "INSERT INTO marked VALUES (?, ?, ?) ON CONFLICT DO UPDATE "
             "SET at_ms = min(at_ms, excluded.at_ms), is_whole_word = is_whole_word OR excluded.is_whole_word"
         )
-        self._write_rows(statement, marks)
-        return tuple(self._rows("SELECT count(*), ifnull(sum(is_whole_word), 0) FROM marked")[0])
+        self._execute_many(statement, matches)
+        return tuple(self._execute("SELECT count(*), ifnull(sum(is_whole_word), 0) FROM marked")[0])
 
-    def newest_marked(self, most: int, *, whole_word: bool) -> list[tuple[str, int]]:
+    def find_newest_matches(self, limit: int, *, whole_word: bool) -> list[tuple[str, int]]:
         """Return (call_id, timestamp_ms) for the newest text matches."""
         statement = "SELECT call_id, at_ms FROM marked WHERE is_whole_word >= ? ORDER BY 2 DESC LIMIT ?"
-        return self._rows(statement, whole_word, most)
+        return self._execute(statement, whole_word, limit)
 
-    def newest(self, wanted: Wanted, most: int, *, whole_word: bool | None) -> tuple[list[tuple[str, int]], int]:
+    def find_newest(
+        self, call_filter: OutcomeFilter, limit: int, *, whole_word: bool | None
+    ) -> tuple[list[tuple[str, int]], int]:
         """Return (call_id, timestamp_ms) for the newest calls that pass the filter, and the total count.
 
         `whole_word` True requires a whole-word text match, False any text match, and None no match.
         """
-        chosen = (
+        from_clause = (
             "FROM calls WHERE (?1 IS NULL OR state = ?1) AND (unchecked OR NOT ?2) AND (finished OR NOT ?5)"
             f" AND (state IN ('{State.BEING_UNDONE}', '{State.NEEDS_A_PERSON}') OR NOT ?6)"
             " AND (?3 IS NULL OR is_named(tool, ?3))"
             " AND (?4 IS NULL OR call_id IN (SELECT call_id FROM marked WHERE is_whole_word >= ?4))"
         )
-        values = wanted.state, wanted.unanswered, wanted.tool, whole_word, wanted.finished, wanted.unresolved
-        newest = self._query(f"SELECT call_id, at_ms {chosen} ORDER BY 2 DESC LIMIT ?7", *values, most)
-        if len(newest) < most:
+        values = (
+            call_filter.state,
+            call_filter.unanswered,
+            call_filter.tool,
+            whole_word,
+            call_filter.finished,
+            call_filter.unresolved,
+        )
+        newest = self._flush_and_execute(
+            f"SELECT call_id, at_ms {from_clause} ORDER BY 2 DESC LIMIT ?7", *values, limit
+        )
+        if len(newest) < limit:
             return newest, len(newest)
-        return newest, self._rows(f"SELECT count(*) {chosen}", *values)[0][0]
+        return newest, self._execute(f"SELECT count(*) {from_clause}", *values)[0][0]
 
 
-def _columns_of(call: CallView) -> tuple[object, ...]:
+def _to_columns(view: CallView) -> tuple[object, ...]:
     """Return the non-key columns of a row in `others`."""
-    own = call.tool, call.state, reason_of(call), call.is_unchecked, call.is_finished, call.began_ms
-    return *own, is_undo(call.call_id), undo_id(call.call_id) if call.is_success else None, pickle.dumps(call)
+    columns = view.tool, view.state, reason_of(view), view.is_unchecked, view.is_finished, view.began_ms
+    return *columns, is_undo(view.call_id), undo_id(view.call_id) if view.is_success else None, pickle.dumps(view)
 
 
 @contextmanager
-def _disk_errors_named() -> Iterator[None]:
+def _translate_disk_errors() -> Iterator[None]:
     try:
         yield
     except sqlite3.OperationalError as error:

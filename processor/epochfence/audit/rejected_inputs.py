@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive, ClusterArchive, read_records_at, read_sealed
+from epochfence.audit.archive import Archive, ClusterSource, read_records_at, read_sealed
 from epochfence.audit.export_reading import LogWithArchive
-from epochfence.audit.time_ranges import ALL_TIME, TimeRange, bounds_in
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord
 from epochfence.log.kafka.extra_partitions import StrayRecords
@@ -25,12 +25,12 @@ from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, event_decoders, fr
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 
-NAMED_CALLS = 10
-_ID_CHARACTERS = 256
-_BATCH = 1_000
-_REJECT = list(Verdict).index(Verdict.REJECT)
+MAX_EXAMPLE_CALLS = 10
+_MAX_ID_CHARS = 256
+_BATCH_SIZE = 1_000
+_REJECT_AVRO_INDEX = list(Verdict).index(Verdict.REJECT)
 
-Ranges = Mapping[tuple[str, int], Bounds]
+OffsetRanges = Mapping[tuple[str, int], Bounds]
 """The offsets to scan per (topic, partition): in `decisions`, and in input partitions with stray records."""
 
 
@@ -39,52 +39,57 @@ class RejectedInput(NamedTuple):
 
     kind: RejectionKind
     call_id: str
-    at: Input
+    input: Input
     event: Event | None
     decision: Decision | None
 
 
-def _live_log(archive: Archive) -> Archive:
-    return archive.log if isinstance(archive, LogWithArchive) else archive
+def _get_live_log(source_log: Archive) -> Archive:
+    return source_log.log if isinstance(source_log, LogWithArchive) else source_log
 
 
-def strays_of(archive: Archive) -> list[StrayRecords]:
-    log = _live_log(archive)
-    return log.stray_records() if isinstance(log, ClusterArchive) else []
+def fetch_strays(source_log: Archive) -> list[StrayRecords]:
+    log = _get_live_log(source_log)
+    return log.fetch_stray_records() if isinstance(log, ClusterSource) else []
 
 
-def ranges_in(archive: Archive, within: TimeRange = ALL_TIME) -> Ranges:
+def fetch_offset_ranges(source_log: Archive, within: TimeRange = ALL_TIME) -> OffsetRanges:
     """Map a time range to offsets, capped at the last stable offset so that open transactions do not block reads."""
-    histories = {(archive.facts.decisions_topic, number): archive.partition(number) for number in archive.partitions}
-    for topic, number, _ in strays_of(archive):
-        histories[topic, number] = _live_log(archive).partition(number)
+    histories = {
+        (source_log.facts.decisions_topic, partition): source_log.partition(partition)
+        for partition in source_log.partitions
+    }
+    for topic, partition, _ in fetch_strays(source_log):
+        histories[topic, partition] = _get_live_log(source_log).partition(partition)
     ranges = {}
-    for (topic, number), history in histories.items():
-        start, end = bounds_in(history, topic, within)
+    for (topic, partition), history in histories.items():
+        start, end = fetch_offset_bounds(history, topic, within)
         if isinstance(history, LiveHistory):
             end = min(end, history.stable_end(topic))
-        ranges[topic, number] = Bounds(min(start, end), end)
+        ranges[topic, partition] = Bounds(min(start, end), end)
     return ranges
 
 
-def newest_of(ranges: Ranges, offsets: int) -> Ranges:
-    return {place: Bounds(max(start, end - offsets), end) for place, (start, end) in ranges.items()}
+def limit_to_newest(ranges: OffsetRanges, max_offsets: int) -> OffsetRanges:
+    return {
+        topic_partition: Bounds(max(start, end - max_offsets), end) for topic_partition, (start, end) in ranges.items()
+    }
 
 
-def read_rejected(archive: Archive, ranges: Ranges) -> Iterator[RejectedInput]:
+def read_rejected(source_log: Archive, ranges: OffsetRanges) -> Iterator[RejectedInput]:
     """Yield the rejected inputs in `ranges`. Corrupt decisions are left to `audit verify`. Raises ClusterError."""
-    for (topic, number), bounds in ranges.items():
-        if topic != archive.facts.decisions_topic:
-            yield from _read_strays(_live_log(archive), topic, number, bounds)
+    for (topic, partition), bounds in ranges.items():
+        if topic != source_log.facts.decisions_topic:
+            yield from _read_strays(_get_live_log(source_log), topic, partition, bounds)
             continue
-        decisions = _sender_faults(archive, number, bounds)
-        while batch := list(islice(decisions, _BATCH)):
-            yield from _with_events(archive, number, batch)
+        decisions = _read_sender_faults(source_log, partition, bounds)
+        while batch := list(islice(decisions, _BATCH_SIZE)):
+            yield from _fetch_events(source_log, partition, batch)
 
 
-def _sender_faults(archive: Archive, number: int, bounds: Bounds) -> Iterator[Decision]:
-    decoder = OutputDecoder(archive.lookup)
-    for record in read_sealed(archive, number, bounds):
+def _read_sender_faults(source_log: Archive, partition: int, bounds: Bounds) -> Iterator[Decision]:
+    decoder = OutputDecoder(source_log.lookup)
+    for record in read_sealed(source_log, partition, bounds):
         try:
             if _may_be_rejection(record) and is_sender_fault(decision := decoder.decision(record.value)):
                 yield decision
@@ -97,32 +102,34 @@ def _may_be_rejection(record: LogRecord) -> bool:
     value = record.value or b""
     if not value.startswith(frame("decision")):
         return True
-    _, at = read_long(value, FRAME_BYTES)
-    length, at = read_length(value, at)
-    _, at = read_long(value, at + length)
-    return read_long(value, at)[0] == _REJECT
+    _, position = read_long(value, FRAME_BYTES)
+    length, position = read_length(value, position)
+    _, position = read_long(value, position + length)
+    return read_long(value, position)[0] == _REJECT_AVRO_INDEX
 
 
-def _with_events(archive: Archive, number: int, decisions: list[Decision]) -> Iterator[RejectedInput]:
+def _fetch_events(source_log: Archive, partition: int, decisions: list[Decision]) -> Iterator[RejectedInput]:
     events: dict[tuple[str, int], Event | None] = {}
-    for topic, decode in zip(archive.facts.input_topics, event_decoders(archive.lookup), strict=True):
+    for topic, decode in zip(source_log.facts.input_topics, event_decoders(source_log.lookup), strict=True):
         offsets = [decision.input.offset for decision in decisions if decision.input.topic == topic]
         with suppress(AccessError, ClusterError):  # without the event, only the sender's name is missing
-            for record in read_records_at(archive.partition(number), topic, offsets):
+            for record in read_records_at(source_log.partition(partition), topic, offsets):
                 events[topic, record.offset] = decode(record.key, record.value)
     for decision in decisions:
-        at = decision.input
-        event = events.get((at.topic, at.offset))
-        yield RejectedInput(rejection_kind(decision.reason, at.topic, event), decision.call_id, at, event, decision)
+        input_ref = decision.input
+        event = events.get((input_ref.topic, input_ref.offset))
+        yield RejectedInput(
+            rejection_kind(decision.reason, input_ref.topic, event), decision.call_id, input_ref, event, decision
+        )
 
 
-def _read_strays(log: Archive, topic: str, number: int, bounds: Bounds) -> Iterator[RejectedInput]:
+def _read_strays(log: Archive, topic: str, partition: int, bounds: Bounds) -> Iterator[RejectedInput]:
     decode = event_decoders(log.lookup)[log.facts.input_topics.index(topic)]
-    for record in log.partition(number).read(topic, *bounds):
+    for record in log.partition(partition).read(topic, *bounds):
         event = decode(record.key, record.value)
         call_id = undecodable_call_id(record.key, record.value) if event is None else event.call_id
-        at = Input(topic, number, record.offset, record.timestamp_ms, "")
-        yield RejectedInput(rejection_kind(EXTRA_PARTITION, topic, event), call_id, at, event, None)
+        input_ref = Input(topic, partition, record.offset, record.timestamp_ms, "")
+        yield RejectedInput(rejection_kind(EXTRA_PARTITION, topic, event), call_id, input_ref, event, None)
 
 
 @dataclass
@@ -139,13 +146,13 @@ class RejectionGroup:
     def __str__(self) -> str:
         records = "1 record" if self.count == 1 else f"{self.count:,} records"
         sender = f"the sender {self.kind.sender}" if self.kind.sender else "an unknown sender"
-        place = f"{self.newest.topic}[{self.newest.partition}]@{self.newest.offset}"
-        calls = f" Calls include {named(self.call_ids)}." if self.call_ids else ""
-        return f"{self.kind.reason}: {records} from {sender}, the newest at {place}.{calls} Fix: {self.fix}"
+        location = f"{self.newest.topic}[{self.newest.partition}]@{self.newest.offset}"
+        calls = f" Calls include {format_call_ids(self.call_ids)}." if self.call_ids else ""
+        return f"{self.kind.reason}: {records} from {sender}, the newest at {location}.{calls} Fix: {self.fix}"
 
     def to_json(self) -> dict[str, Any]:
-        facts = {"count": self.count, "newest_ms": self.newest.timestamp_ms, "call_ids": self.call_ids}
-        return {**self.kind._asdict(), **facts, "fix": self.fix}
+        details = {"count": self.count, "newest_ms": self.newest.timestamp_ms, "call_ids": self.call_ids}
+        return {**self.kind._asdict(), **details, "fix": self.fix}
 
 
 def add_to_groups(groups: dict[RejectionKind, RejectionGroup], rejected: RejectedInput, partition_count: int) -> None:
@@ -154,16 +161,16 @@ def add_to_groups(groups: dict[RejectionKind, RejectionGroup], rejected: Rejecte
     if kind not in groups and len(groups) >= MAX_KINDS:
         kind = kind.without_sender()
     if kind not in groups:
-        groups[kind] = RejectionGroup(kind, kind.fix(partition_count), rejected.at)
+        groups[kind] = RejectionGroup(kind, kind.fix(partition_count), rejected.input)
     group = groups[kind]
     group.count += 1
-    if rejected.at.timestamp_ms >= group.newest.timestamp_ms:
-        group.newest = rejected.at
-    call_id = rejected.call_id[:_ID_CHARACTERS]
+    if rejected.input.timestamp_ms >= group.newest.timestamp_ms:
+        group.newest = rejected.input
+    call_id = rejected.call_id[:_MAX_ID_CHARS]
     if call_id and call_id not in group.call_ids:
-        group.call_ids = [*group.call_ids, call_id][-NAMED_CALLS:]
+        group.call_ids = [*group.call_ids, call_id][-MAX_EXAMPLE_CALLS:]
 
 
-def named(call_ids: Iterable[str]) -> str:
+def format_call_ids(call_ids: Iterable[str]) -> str:
     """Join untrusted call ids, truncated and escaped for a terminal."""
-    return ", ".join(printable(call_id[:_ID_CHARACTERS]) for call_id in call_ids)
+    return ", ".join(printable(call_id[:_MAX_ID_CHARS]) for call_id in call_ids)

@@ -18,9 +18,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive, Decided, FileArchive, lacking, read_decisions
-from epochfence.audit.escalated_calls import CallsNeedingAPerson, tools_without_undo
-from epochfence.audit.outcome_counts import Group, Overview
+from epochfence.audit.archive import Archive, Decided, FileSource, describe_missing_data, read_decisions
+from epochfence.audit.escalated_calls import EscalatedCalls, find_tools_without_undo
+from epochfence.audit.outcome_counts import CallIndex, Group
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.call_view import CallView, State
 from epochfence.call_view.repeated_undos import RepeatedUndos
@@ -36,13 +36,13 @@ from epochfence.wire.schemas import INPUT_TOPICS
 # ---- counts over time -------------------------------------------------------------------------------------------
 
 
-Counts = Counter[tuple[Verdict, Reason]]
+DecisionCounts = Counter[tuple[Verdict, Reason]]
 
 _SECOND = 1_000
 _MINUTE = 60_000
 _HOUR = 3_600_000
 _DAY = 86_400_000
-WIDTHS_MS = (
+BUCKET_WIDTHS_MS = (
     *(1, 5, 10, 50, 100, 500, _SECOND, 5 * _SECOND, 10 * _SECOND, 30 * _SECOND),
     *(_MINUTE, 5 * _MINUTE, 10 * _MINUTE, 30 * _MINUTE, _HOUR, 3 * _HOUR, 6 * _HOUR, 12 * _HOUR),
     *(_DAY, 7 * _DAY, 28 * _DAY, 364 * _DAY),
@@ -55,49 +55,49 @@ class Bucket(NamedTuple):
     """The decision counts of one time interval."""
 
     start_ms: int
-    counts: Counts
+    counts: DecisionCounts
 
 
 class Buckets:
     """A histogram of decisions over time. Buckets start 1 ms wide, and widen to stay within MAX_BUCKETS."""
 
     def __init__(self) -> None:
-        self.width_ms = WIDTHS_MS[0]
-        self._counts: dict[int, Counts] = {}
+        self.width_ms = BUCKET_WIDTHS_MS[0]
+        self._counts: dict[int, DecisionCounts] = {}
         self._first = self._last = 0
 
     def add(self, timestamp_ms: int, verdict: Verdict, reason: Reason) -> None:
         """Count a decision."""
-        number = timestamp_ms // self.width_ms
+        index = timestamp_ms // self.width_ms
         if not self._counts:
-            self._first = self._last = number
-        self._first, self._last = min(self._first, number), max(self._last, number)
-        self._counts.setdefault(number, Counter())[verdict, reason] += 1
+            self._first = self._last = index
+        self._first, self._last = min(self._first, index), max(self._last, index)
+        self._counts.setdefault(index, Counter())[verdict, reason] += 1
         while self._last - self._first >= MAX_BUCKETS:
             self._widen()
 
     def __iter__(self) -> Iterator[Bucket]:
         """All buckets from the first to the last, including empty ones."""
         if self._counts:
-            for number in range(self._first, self._last + 1):
-                yield Bucket(number * self.width_ms, self._counts.get(number, Counter()))
+            for index in range(self._first, self._last + 1):
+                yield Bucket(index * self.width_ms, self._counts.get(index, Counter()))
 
     def _widen(self) -> None:
-        width_ms = next((width for width in WIDTHS_MS if width > self.width_ms), 2 * self.width_ms)
+        width_ms = next((width for width in BUCKET_WIDTHS_MS if width > self.width_ms), 2 * self.width_ms)
         factor = width_ms // self.width_ms
-        before = self._counts
+        old_counts = self._counts
         self.width_ms = width_ms
         self._counts = {}
         self._first, self._last = self._first // factor, self._last // factor
-        for number, counts in before.items():
-            self._counts.setdefault(number // factor, Counter()).update(counts)
+        for index, counts in old_counts.items():
+            self._counts.setdefault(index // factor, Counter()).update(counts)
 
 
 # ---- durations --------------------------------------------------------------------------------------------------
 
 
-_EXACT_BELOW = 1_000
-_SIGNIFICANT = 3
+_EXACT_BELOW_MS = 1_000
+_SIGNIFICANT_DIGITS = 3
 
 
 class Distribution:
@@ -110,7 +110,7 @@ class Distribution:
 
     def add(self, duration_ms: int) -> None:
         """Record a duration."""
-        self._counts[_rounded(duration_ms)] += 1
+        self._counts[_round_duration(duration_ms)] += 1
         self.count += 1
         if self.max_ms is None:
             self.max_ms = duration_ms
@@ -138,16 +138,16 @@ class Distribution:
         }
 
 
-def _rounded(duration_ms: int) -> int:
-    if abs(duration_ms) < _EXACT_BELOW:
+def _round_duration(duration_ms: int) -> int:
+    if abs(duration_ms) < _EXACT_BELOW_MS:
         return duration_ms
-    return round(duration_ms, _SIGNIFICANT - len(str(abs(duration_ms))))
+    return round(duration_ms, _SIGNIFICANT_DIGITS - len(str(abs(duration_ms))))
 
 
 # ---- the report -------------------------------------------------------------------------------------------------
 
 
-SLOWEST = 10
+MAX_SLOWEST_CALLS = 10
 
 
 class CallName(NamedTuple):
@@ -229,10 +229,10 @@ class LateResults:
         """Serialize as described in docs/reference/audit-formats.md."""
         return {
             "count": self.count,
-            "by_outcome": _named(self.by_outcome),
+            "by_outcome": _counter_to_json(self.by_outcome),
             "lateness": self.lateness.to_json(),
             "unmeasured": self.unmeasured,
-            "calls": _rows(self.calls),
+            "calls": _calls_to_json(self.calls),
         }
 
 
@@ -257,7 +257,7 @@ class GhostWrites:
             "count": self.count,
             "rejected_here": self.rejected,
             "accepted_here": self.accepted,
-            "calls": _rows(self.calls),
+            "calls": _calls_to_json(self.calls),
         }
 
 
@@ -275,7 +275,7 @@ class Report:
     first_ms: int | None = None
     last_ms: int | None = None
     """The broker's timestamps of the first and the last decision in the range, or None."""
-    decided: Counts = field(default_factory=Counter)
+    decided: DecisionCounts = field(default_factory=Counter)
     over_time: Buckets = field(default_factory=Buckets)
     opened: int = 0
     """Calls that a ToolCall opened in the range."""
@@ -337,17 +337,17 @@ class Report:
     def may_stand(self) -> list[WaitingCall]:
         """The calls whose side effect may still exist, without duplicates."""
         lists = (self.unsettled, self.escalated, self.reported, self.flagged)
-        return list({call.call: call for calls in lists for call in calls}.values())
+        return list({waiting.call: waiting for calls in lists for waiting in calls}.values())
 
     @property
     def may_stand_by_tool(self) -> Counter[str | None]:
         """The number of calls in `may_stand` for each tool. The key is None if the tool is unknown."""
-        return Counter(call.call.tool for call in self.may_stand)
+        return Counter(waiting.call.tool for waiting in self.may_stand)
 
     @property
     def escalated_before_by_tool(self) -> Counter[str | None]:
         """The number of calls in `escalated_before` for each tool."""
-        return Counter(story.tool for story in self.escalated_before)
+        return Counter(summary.tool for summary in self.escalated_before)
 
     def named(self, most: int) -> Iterator[CallName]:
         """Yield the first `most` calls of every list, without repeating a call_id."""
@@ -364,10 +364,10 @@ class Report:
         )
         seen = set()
         for calls in lists:
-            for call, _ in zip(calls, range(most), strict=False):
-                if (call.call.partition, call.call.call_id) not in seen:
-                    seen.add((call.call.partition, call.call.call_id))
-                    yield call.call
+            for entry, _ in zip(calls, range(most), strict=False):
+                if (entry.call.partition, entry.call.call_id) not in seen:
+                    seen.add((entry.call.partition, entry.call.call_id))
+                    yield entry.call
 
     def to_json(self) -> dict[str, Any]:
         """Serialize the report. Times are broker timestamps in Unix ms, and durations are in ms."""
@@ -383,19 +383,19 @@ class Report:
                 "as_of_ms": self.as_of_ms,
             },
             "lacks": self.lacks,
-            "outcomes": [{"tool": tool, "by_outcome": _all_states(counts)} for tool, counts in self.outcomes.items()],
-            "groups": list(map(_group, self.groups)),
-            "may_still_stand": _by_tool(self.may_stand_by_tool),
-            "escalated_before_range": _by_tool(self.escalated_before_by_tool),
-            "declared_final_and_not": [
-                {**of_tool._asdict(), "sources": list(of_tool.sources)} for of_tool in self.not_final
+            "outcomes": [
+                {"tool": tool, "by_outcome": _state_counts_to_json(counts)} for tool, counts in self.outcomes.items()
             ],
+            "groups": list(map(_group_to_json, self.groups)),
+            "may_still_stand": _tool_counts_to_json(self.may_stand_by_tool),
+            "escalated_before_range": _tool_counts_to_json(self.escalated_before_by_tool),
+            "declared_final_and_not": [{**entry._asdict(), "sources": list(entry.sources)} for entry in self.not_final],
             "decisions": self.decisions,
-            "by_verdict_and_reason": _counts(self.decided),
+            "by_verdict_and_reason": _decision_counts_to_json(self.decided),
             "over_time": {
                 "bucket_ms": self.over_time.width_ms,
                 "buckets": [
-                    {"start_ms": start_ms, "by_verdict_and_reason": _counts(counts)}
+                    {"start_ms": start_ms, "by_verdict_and_reason": _decision_counts_to_json(counts)}
                     for start_ms, counts in self.over_time
                 ],
             },
@@ -404,66 +404,69 @@ class Report:
                 "opened": self.opened,
                 "opened_before": self.opened_before,
                 "cancelled_before_open": self.cancelled_before_open,
-                "by_status": _named(self.standing),
-                "by_live_epoch": _named(self.epochs_per_call),
+                "by_status": _counter_to_json(self.standing),
+                "by_live_epoch": _counter_to_json(self.epochs_per_call),
             },
             "late_results": self.late_results.to_json(),
-            "orphaned_effects": {"count": times(self.orphaned_effects), "calls": _rows(self.orphaned_effects)},
+            "orphaned_effects": {
+                "count": count_occurrences(self.orphaned_effects),
+                "calls": _calls_to_json(self.orphaned_effects),
+            },
             "orphaned_effects_undone_since": self.undone_since,
-            "unsettled": _rows(self.unsettled),
-            "escalated": _rows(self.escalated),
-            "reported": _rows(self.reported),
-            "flagged": _rows(self.flagged),
+            "unsettled": _calls_to_json(self.unsettled),
+            "escalated": _calls_to_json(self.escalated),
+            "reported": _calls_to_json(self.reported),
+            "flagged": _calls_to_json(self.flagged),
             "double_compensations": {
-                "count": times(self.double_compensations),
-                "calls": _rows(self.double_compensations),
+                "count": count_occurrences(self.double_compensations),
+                "calls": _calls_to_json(self.double_compensations),
             },
             "open_to_commit": self.open_to_commit.to_json(),
-            "slowest": _rows(self.slowest),
+            "slowest": _calls_to_json(self.slowest),
             "ghost_writes_of_the_last_writer": self.ghost_writes.to_json(),
         }
 
 
-def times(noted: Iterable[Noted]) -> int:
-    return sum(call.times for call in noted)
+def count_occurrences(entries: Iterable[Noted]) -> int:
+    return sum(call.times for call in entries)
 
 
-def _all_states(counts: Counter[State]) -> dict[str, int]:
+def _state_counts_to_json(counts: Counter[State]) -> dict[str, int]:
     return {str(state): counts[state] for state in State}
 
 
-def _group(group: Group) -> dict[str, Any]:
+def _group_to_json(group: Group) -> dict[str, Any]:
     tool, state, reason, calls, example = group
     return {"tool": tool, "outcome": str(state), "reason": reason, "count": calls, "example": example}
 
 
-def _by_tool(tools: Counter[str | None]) -> dict[str, Any]:
+def _tool_counts_to_json(tools: Counter[str | None]) -> dict[str, Any]:
     by_tool = [{"tool": tool, "count": count} for tool, count in tools.most_common()]
     return {"count": tools.total(), "by_tool": by_tool}
 
 
-def _counts(counts: Counts) -> dict[str, int]:
-    return {verdict_and_reason(*pair): count for pair, count in counts.most_common()}
+def _decision_counts_to_json(counts: DecisionCounts) -> dict[str, int]:
+    return {format_verdict(*pair): count for pair, count in counts.most_common()}
 
 
-def verdict_and_reason(verdict: Verdict, reason: Reason) -> str:
+def format_verdict(verdict: Verdict, reason: Reason) -> str:
     if reason is Reason.NONE:
         return str(verdict)
     return f"{verdict} {reason}"
 
 
-def _named(counts: Counter[Any]) -> dict[str, int]:
+def _counter_to_json(counts: Counter[Any]) -> dict[str, int]:
     return {str(name): counts[name] for name in sorted(counts)}
 
 
-def _rows(rows: Iterable[Noted | Late | WaitingCall | Slow]) -> list[dict[str, Any]]:
+def _calls_to_json(rows: Iterable[Noted | Late | WaitingCall | Slow]) -> list[dict[str, Any]]:
     return [{**row.call._asdict(), **{k: v for k, v in row._asdict().items() if k != "call"}} for row in rows]
 
 
 # ---- building a report -----------------------------------------------------------------------------------------------
 
 
-SOURCES_WITHIN = 10_000
+MAX_SOURCE_SCAN_OFFSETS = 10_000
 """Limits the scan for the senders of Compensations to this many offsets before the newest one."""
 
 
@@ -482,87 +485,93 @@ def make_report(
     Raises ClusterError if the cluster is unreachable, LogError if a decision is missing or corrupt, and UsageError for
     a newer rules version or an empty time range.
     """
-    numbers = tuple(archive.partitions if partitions is None else partitions)
-    report = Report(archive.prefix, numbers, within.checked(), lacking(archive, numbers, within))
-    report.file_name = archive.path.name if isinstance(archive, FileArchive) else None
-    report.has_all_partitions = len(set(numbers)) == archive.facts.partition_count
-    tallies = [_Tally(report, number) for number in numbers]
-    with Overview() as overview:
+    partition_ids = tuple(archive.partitions if partitions is None else partitions)
+    report = Report(
+        archive.prefix, partition_ids, within.checked(), describe_missing_data(archive, partition_ids, within)
+    )
+    report.file_name = archive.path.name if isinstance(archive, FileSource) else None
+    report.has_all_partitions = len(set(partition_ids)) == archive.facts.partition_count
+    tallies = [_PartitionTally(report, partition) for partition in partition_ids]
+    with CallIndex() as call_index:
         for tally in tallies:
-            for decided in read_decisions(archive, tally.number, within):
+            for decided in read_decisions(archive, tally.partition, within):
                 tally.add(decided)
-                overview.take(decided.decision)
-        report.outcomes = overview.by_tool()
-        report.groups = overview.groups()
-        report.outcomes_over_time = overview.over_time(report.over_time.width_ms)
+                call_index.add(decided.decision)
+        report.outcomes = call_index.count_by_tool()
+        report.groups = call_index.count_by_reason()
+        report.outcomes_over_time = call_index.count_over_time(report.over_time.width_ms)
     ends_ms = [end_ms for end_ms in (within.until_ms, now_ms) if end_ms is not None]
     report.as_of_ms = min(ends_ms) if ends_ms else report.last_ms or 0
     for tally in tallies:
-        tally.end()
-    report.not_final = _not_final(archive, tallies)
-    waiting = ((call.call.tool, call.call.call_id, call.since_ms) for call in report.may_stand)
-    report.without_undo = tools_without_undo(archive, waiting)
-    _order(report)
+        tally.finish()
+    report.not_final = _summarize_non_final_undos(archive, tallies)
+    waiting = ((entry.call.tool, entry.call.call_id, entry.since_ms) for entry in report.may_stand)
+    report.without_undo = find_tools_without_undo(archive, waiting)
+    _sort_call_lists(report)
     return report
 
 
-def add_earlier_escalations(archive: Archive, report: Report) -> None:
+def add_earlier_escalations(log: Archive, report: Report) -> None:
     """Add the calls still escalated from before an open-ended range. Raises ClusterError or LogError."""
     since_ms, until_ms = report.asked
     if since_ms is None or until_ms is not None:
         return
-    escalated = CallsNeedingAPerson(archive)
+    escalated = EscalatedCalls(log)
     escalated.refresh()
-    counted = {waiting.call.call_id for waiting in report.may_stand}
-    for story in escalated.stories:
-        call_id = story.undo_call_id or story.call_id
-        partition = partition_of(key_of(call_id), archive.facts.partition_count)
-        if story.changed_at_ms < since_ms and call_id not in counted and partition in report.partitions:
-            report.escalated_before.append(story)
-    newest = {story.tool: story for story in report.escalated_before}
-    without_undo = {tool for tool, story in newest.items() if not story.has_undo}
+    listed_ids = {waiting.call.call_id for waiting in report.may_stand}
+    for summary in escalated.summaries:
+        call_id = summary.undo_call_id or summary.call_id
+        partition = partition_of(key_of(call_id), log.facts.partition_count)
+        if summary.changed_at_ms < since_ms and call_id not in listed_ids and partition in report.partitions:
+            report.escalated_before.append(summary)
+    newest_by_tool = {summary.tool: summary for summary in report.escalated_before}
+    without_undo = {tool for tool, summary in newest_by_tool.items() if not summary.has_undo}
     report.without_undo |= without_undo.difference(report.may_stand_by_tool)
 
 
-def _not_final(archive: Archive, tallies: Iterable["_Tally"]) -> list[NotFinal]:
-    calls = Counter[str | None]()
-    sources = dict[str | None, set[str]]()
+def _summarize_non_final_undos(log: Archive, tallies: Iterable["_PartitionTally"]) -> list[NotFinal]:
+    count_by_tool = Counter[str | None]()
+    sources_by_tool = dict[str | None, set[str]]()
     for tally in tallies:
-        said_at = _sources(archive, tally.number, [at for _, at in tally.not_final if at is not None])
-        for tool, at in tally.not_final:
-            calls[tool] += 1
-            sources.setdefault(tool, set()).update([said_at[at]] if at in said_at else [])
-    return [NotFinal(tool, count, tuple(sorted(sources[tool]))) for tool, count in calls.most_common()]
+        source_by_offset = _read_compensation_sources(
+            log, tally.partition, [offset for _, offset in tally.non_final_undos if offset is not None]
+        )
+        for tool, offset in tally.non_final_undos:
+            count_by_tool[tool] += 1
+            sources_by_tool.setdefault(tool, set()).update(
+                [source_by_offset[offset]] if offset in source_by_offset else []
+            )
+    return [NotFinal(tool, count, tuple(sorted(sources_by_tool[tool]))) for tool, count in count_by_tool.most_common()]
 
 
-def _sources(archive: Archive, number: int, offsets: Sequence[int]) -> dict[int | None, str]:
+def _read_compensation_sources(log: Archive, partition: int, offsets: Sequence[int]) -> dict[int | None, str]:
     """Map offsets to their Compensation's `source`, omitting deleted records and those beyond the scan limit."""
     if not offsets:
         return {}
-    history = archive.partition(number)
-    at = INPUT_TOPICS.index("compensations")
-    topic = archive.facts.input_topics[at]
-    decode = event_decoders(archive.lookup)[at]
-    wanted = set(offsets)
-    start = max(min(wanted), max(wanted) - SOURCES_WITHIN, history.bounds(topic).earliest)
-    records = [record for record in history.read(topic, start, max(wanted) + 1) if record.offset in wanted]
+    history = log.partition(partition)
+    topic_index = INPUT_TOPICS.index("compensations")
+    topic = log.facts.input_topics[topic_index]
+    decode = event_decoders(log.lookup)[topic_index]
+    offset_set = set(offsets)
+    start = max(min(offset_set), max(offset_set) - MAX_SOURCE_SCAN_OFFSETS, history.bounds(topic).earliest)
+    records = [record for record in history.read(topic, start, max(offset_set) + 1) if record.offset in offset_set]
     events = ((record.offset, decode(record.key, record.value)) for record in records)
     return {offset: event.source for offset, event in events if event is not None}
 
 
-def _order(report: Report) -> None:
-    for noted in (report.orphaned_effects, report.double_compensations, report.ghost_writes.calls):
-        noted.sort(key=lambda one: (one.timestamp_ms, one.call.partition, one.seq))
-    for standing in (report.unsettled, report.escalated, report.reported, report.flagged):
-        standing.sort(key=lambda one: (one.since_ms, one.call.partition, one.call.call_id))
-    report.late_results.calls.sort(key=lambda one: (-1 if one.latest_ms is None else one.latest_ms, one.times))
+def _sort_call_lists(report: Report) -> None:
+    for entries in (report.orphaned_effects, report.double_compensations, report.ghost_writes.calls):
+        entries.sort(key=lambda entry: (entry.timestamp_ms, entry.call.partition, entry.seq))
+    for waiting_calls in (report.unsettled, report.escalated, report.reported, report.flagged):
+        waiting_calls.sort(key=lambda entry: (entry.since_ms, entry.call.partition, entry.call.call_id))
+    report.late_results.calls.sort(key=lambda entry: (-1 if entry.latest_ms is None else entry.latest_ms, entry.times))
     report.late_results.calls.reverse()
-    report.slowest = heapq.nlargest(SLOWEST, report.slowest, key=lambda one: one.open_to_commit_ms)
+    report.slowest = heapq.nlargest(MAX_SLOWEST_CALLS, report.slowest, key=lambda entry: entry.open_to_commit_ms)
 
 
-class _Since(NamedTuple):
+class _WaitStart(NamedTuple):
     timestamp_ms: int
-    before: bool
+    may_predate_range: bool
 
 
 @dataclass(slots=True)
@@ -570,60 +579,62 @@ class _CallInRange:
     """A call's current view, plus the timestamps of its state changes within the range."""
 
     view: CallView
-    raised_ms: dict[int, int] = field(default_factory=dict)
-    unsettled: _Since | None = None
-    escalated: _Since | None = None
-    reported: _Since | None = None
-    orphans: int = 0
+    epoch_start_ms: dict[int, int] = field(default_factory=dict)
+    unsettled_since: _WaitStart | None = None
+    escalated_since: _WaitStart | None = None
+    reported_since: _WaitStart | None = None
+    pending_orphans: int = 0
     """Orphaned effects that have not been compensated yet."""
-    ok_offset: int | None = None
+    compensation_offset: int | None = None
 
-    def take(self, decided: Decided) -> None:
+    def apply(self, decided: Decided) -> None:
         decision = decided.decision
         view = self.view
         is_first_in_range = view.status is None
         view.take(decision)
         if decision.dispatch is not None:
-            self.raised_ms[decision.dispatch.epoch] = decision.input.timestamp_ms
+            self.epoch_start_ms[decision.dispatch.epoch] = decision.input.timestamp_ms
         if decision.verdict is Verdict.COMMIT and decision.event is EventType.COMPENSATION:
-            self.ok_offset = decision.input.offset
+            self.compensation_offset = decision.input.offset
         if decision.orphaned_effect and decision.reason is not Reason.WRONG_INCARNATION:
-            self.orphans += 1
-        now = _Since(decided.timestamp_ms, is_first_in_range and decision.call_seq > 1)
-        self.unsettled = _since(view.unsettled, self.unsettled, now)
-        self.escalated = _since(view.status is Status.ESCALATED, self.escalated, now)
-        self.reported = _since(view.reported_in_epoch is not None, self.reported, _Since(decided.timestamp_ms, False))
+            self.pending_orphans += 1
+        now = _WaitStart(decided.timestamp_ms, is_first_in_range and decision.call_seq > 1)
+        self.unsettled_since = _update_wait_start(view.unsettled, self.unsettled_since, now)
+        self.escalated_since = _update_wait_start(view.status is Status.ESCALATED, self.escalated_since, now)
+        self.reported_since = _update_wait_start(
+            view.reported_in_epoch is not None, self.reported_since, _WaitStart(decided.timestamp_ms, False)
+        )
 
     @property
     def is_settled(self) -> bool:
         """Whether the call is committed, and each of its orphaned effects is undone."""
-        return self.view.status is Status.COMMITTED and not self.view.unsettled and self.reported is None
+        return self.view.status is Status.COMMITTED and not self.view.unsettled and self.reported_since is None
 
 
-def _since(is_waiting: bool, earlier: _Since | None, now: _Since) -> _Since | None:
+def _update_wait_start(is_waiting: bool, earlier: _WaitStart | None, now: _WaitStart) -> _WaitStart | None:
     if not is_waiting:
         return None
     return earlier or now
 
 
-_Key = tuple[str, int | None]
+_CallKey = tuple[str, int | None]
 """(call_id, incarnation), which is the slice `[1:3]` of a `CallName`."""
 
 
-class _Tally:
+class _PartitionTally:
     """Accumulates one partition's decisions into the report."""
 
-    def __init__(self, report: Report, number: int) -> None:
-        self.number = number
+    def __init__(self, report: Report, partition: int) -> None:
+        self.partition = partition
         self._report = report
         self._calls: dict[str, _CallInRange] = {}
-        self._naive = LastWriter()
-        self._undos = RepeatedUndos()
-        self._orphans: dict[_Key, Noted] = {}
-        self._doubles: dict[_Key, Noted] = {}
-        self._ghosts: dict[_Key, Noted] = {}
-        self._late: dict[_Key, Late] = {}
-        self.not_final: list[tuple[str | None, int | None]] = []
+        self._last_writer = LastWriter()
+        self._repeated_undos = RepeatedUndos()
+        self._orphans: dict[_CallKey, Noted] = {}
+        self._double_compensations: dict[_CallKey, Noted] = {}
+        self._ghost_writes: dict[_CallKey, Noted] = {}
+        self._late_results: dict[_CallKey, Late] = {}
+        self.non_final_undos: list[tuple[str | None, int | None]] = []
         """(tool, Compensation offset) for each call that succeeded after a compensation declared final."""
 
     def add(self, decided: Decided) -> None:
@@ -643,58 +654,60 @@ class _Tally:
             report.last_ms = max(report.last_ms, timestamp_ms)
         report.decided[decision.verdict, decision.reason] += 1
         report.over_time.add(timestamp_ms, decision.verdict, decision.reason)
-        followed = None
+        tracked = None
         if decision.call_seq:
-            followed = self._follow(decided)
-        call = CallName(self.number, decision.call_id) if followed is None else self._name(followed.view)
+            tracked = self._update_call(decided)
+        call = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
         if decision.orphaned_effect:
-            _note(self._orphans, call, decided)
-        if self._undos.take(decision):
-            _note(self._doubles, call, decided)
+            _record_occurrence(self._orphans, call, decided)
+        if self._repeated_undos.take(decision):
+            _record_occurrence(self._double_compensations, call, decided)
         if decision.event is EventType.RESULT and decision.reason is Reason.STALE_EPOCH:
-            self._note_late(call, followed, decision)
+            self._record_late_result(call, tracked, decision)
         if (
             decision.event is not EventType.NONE
-            and self._naive.hear(decision.call_id, decision.event, decision.outcome).ghost
+            and self._last_writer.hear(decision.call_id, decision.event, decision.outcome).ghost
         ):
-            _note(self._ghosts, call, decided)
+            _record_occurrence(self._ghost_writes, call, decided)
             if decision.verdict is Verdict.REJECT:
                 report.ghost_writes.rejected += 1
             else:
                 report.ghost_writes.accepted += 1
 
-    def end(self) -> None:
+    def finish(self) -> None:
         report = self._report
         for call in self._calls.values():
-            self._count_end(call)
-            self._list_waiting(call, call.unsettled, report.unsettled)
-            self._list_waiting(call, call.escalated, report.escalated)
-            self._list_waiting(call, call.reported, report.flagged if call.view.is_only_flagged else report.reported)
+            self._count_final_state(call)
+            self._append_if_waiting(call, call.unsettled_since, report.unsettled)
+            self._append_if_waiting(call, call.escalated_since, report.escalated)
+            self._append_if_waiting(
+                call, call.reported_since, report.flagged if call.view.is_only_flagged else report.reported
+            )
         report.orphaned_effects += self._orphans.values()
-        report.double_compensations += self._doubles.values()
-        report.ghost_writes.calls += self._ghosts.values()
-        report.late_results.calls += self._late.values()
+        report.double_compensations += self._double_compensations.values()
+        report.ghost_writes.calls += self._ghost_writes.values()
+        report.late_results.calls += self._late_results.values()
 
-    def _name(self, view: CallView) -> CallName:
-        return CallName(self.number, view.call_id, view.incarnation, view.tool or None)
+    def _to_call_name(self, view: CallView) -> CallName:
+        return CallName(self.partition, view.call_id, view.incarnation, view.tool or None)
 
-    def _follow(self, decided: Decided) -> _CallInRange:
+    def _update_call(self, decided: Decided) -> _CallInRange:
         decision = decided.decision
         call = self._calls.get(decision.call_id)
         if call is None or not call.view.is_continued_by(decision):
             if call is not None:
-                self._count_end(call)
-            self._count_beginning(decision)
+                self._count_final_state(call)
+            self._count_new_call(decision)
             call = self._calls[decision.call_id] = _CallInRange(CallView(decision.call_id))
-        call.take(decided)
+        call.apply(decided)
         if decision.verdict is Verdict.COMMIT and call.view.opened_at_ms is not None:
             self._count_commit(call.view, decision.input.timestamp_ms - call.view.opened_at_ms)
-        if call.orphans and call.is_settled:
-            self._report.undone_since += call.orphans
-            call.orphans = 0
+        if call.pending_orphans and call.is_settled:
+            self._report.undone_since += call.pending_orphans
+            call.pending_orphans = 0
         return call
 
-    def _count_beginning(self, first: Decision) -> None:
+    def _count_new_call(self, first: Decision) -> None:
         if first.call_seq > 1:
             self._report.opened_before += 1
         elif first.verdict is Verdict.OPEN:
@@ -702,34 +715,38 @@ class _Tally:
         else:
             self._report.cancelled_before_open += 1
 
-    def _count_end(self, call: _CallInRange) -> None:
+    def _count_final_state(self, call: _CallInRange) -> None:
         if call.view.status is not None:
             self._report.standing[call.view.status] += 1
         self._report.epochs_per_call[call.view.live_epoch] += 1
         if call.view.was_not_final:
-            self.not_final.append((call.view.tool or None, call.ok_offset))
+            self.non_final_undos.append((call.view.tool or None, call.compensation_offset))
 
     def _count_commit(self, view: CallView, open_to_commit_ms: int) -> None:
         self._report.open_to_commit.add(open_to_commit_ms)
         slowest = self._report.slowest
-        slowest.append(Slow(self._name(view), open_to_commit_ms, view.live_epoch))
+        slowest.append(Slow(self._to_call_name(view), open_to_commit_ms, view.live_epoch))
         # Trim only occasionally, to amortize the cost.
-        if len(slowest) > 100 * SLOWEST:
-            slowest[:] = heapq.nlargest(SLOWEST, slowest, key=lambda one: one.open_to_commit_ms)
+        if len(slowest) > 100 * MAX_SLOWEST_CALLS:
+            slowest[:] = heapq.nlargest(MAX_SLOWEST_CALLS, slowest, key=lambda entry: entry.open_to_commit_ms)
 
-    def _list_waiting(self, call: _CallInRange, since: _Since | None, calls: list[WaitingCall]) -> None:
+    def _append_if_waiting(self, call: _CallInRange, since: _WaitStart | None, calls: list[WaitingCall]) -> None:
         if since is not None:
             view = call.view
             for_ms = self._report.as_of_ms - since.timestamp_ms
-            name = self._name(view)
-            calls.append(WaitingCall(name, view.status, view.live_epoch, since.timestamp_ms, for_ms, since.before))
+            name = self._to_call_name(view)
+            calls.append(
+                WaitingCall(name, view.status, view.live_epoch, since.timestamp_ms, for_ms, since.may_predate_range)
+            )
 
-    def _note_late(self, call: CallName, followed: _CallInRange | None, decision: Decision) -> None:
+    def _record_late_result(self, call: CallName, tracked: _CallInRange | None, decision: Decision) -> None:
         """Count a late result, with the time since its epoch was fenced if that lies in the range."""
         late = self._report.late_results
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1
-        fenced_ms = None if followed is None or decision.epoch is None else followed.raised_ms.get(decision.epoch + 1)
+        fenced_ms = (
+            None if tracked is None or decision.epoch is None else tracked.epoch_start_ms.get(decision.epoch + 1)
+        )
         lateness_ms = None
         if fenced_ms is not None:
             lateness_ms = decision.input.timestamp_ms - fenced_ms
@@ -737,13 +754,15 @@ class _Tally:
             late.unmeasured += 1
         else:
             late.lateness.add(lateness_ms)
-        before = self._late.get(call[1:3])
-        if before is not None and before.latest_ms is not None:
-            lateness_ms = before.latest_ms if lateness_ms is None else max(before.latest_ms, lateness_ms)
-        self._late[call[1:3]] = Late(call, 1 if before is None else before.times + 1, decision.seq, lateness_ms)
+        previous = self._late_results.get(call[1:3])
+        if previous is not None and previous.latest_ms is not None:
+            lateness_ms = previous.latest_ms if lateness_ms is None else max(previous.latest_ms, lateness_ms)
+        self._late_results[call[1:3]] = Late(
+            call, 1 if previous is None else previous.times + 1, decision.seq, lateness_ms
+        )
 
 
-def _note(noted: dict[_Key, Noted], call: CallName, decided: Decided) -> None:
-    before = noted.get(call[1:3])
-    times = 1 if before is None else before.times + 1
-    noted[call[1:3]] = Noted(call, times, decided.decision.seq, decided.timestamp_ms)
+def _record_occurrence(entries: dict[_CallKey, Noted], call: CallName, decided: Decided) -> None:
+    previous = entries.get(call[1:3])
+    count = 1 if previous is None else previous.times + 1
+    entries[call[1:3]] = Noted(call, count, decided.decision.seq, decided.timestamp_ms)

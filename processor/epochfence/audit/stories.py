@@ -13,8 +13,8 @@ from itertools import chain
 from math import inf
 from urllib.parse import quote
 
-from epochfence.audit.archive import Archive, believed, read_records_at, read_sealed
-from epochfence.audit.time_ranges import TimeRange, bounds_in
+from epochfence.audit.archive import Archive, read_records_at, read_sealed, require_decision
+from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory
 from epochfence.protocol.conventions.relations import conversation_of, is_undo, order_of, undo_id
@@ -26,13 +26,13 @@ from epochfence.stories import State, Story
 from epochfence.wire.codec import OutputDecoder, event_decoders
 from epochfence.wire.routing import key_of, partition_of
 
-CLOCKS_DIFFER_MS = 600_000
+MAX_CLOCK_SKEW_MS = 600_000
 """Allowed skew between brokers, which can give a decision an earlier timestamp than its event."""
-_MOST_QUOTINGS = 4
+_MAX_NESTING_DEPTH = 4
 
 
-def read_stories(
-    archive: Archive, call_ids: Collection[str], since_ms: int | None = None, last_seqs: Mapping[int, int] | None = None
+def read_summaries(
+    log: Archive, call_ids: Collection[str], since_ms: int | None = None, last_seqs: Mapping[int, int] | None = None
 ) -> list[Story]:
     """Read the summaries of these calls, ordered by start time. A call's id or its undo call's id both select it.
 
@@ -41,207 +41,221 @@ def read_stories(
     decision is corrupt.
     """
     undo_ids = (undo_id(call_id) for call_id in call_ids if not is_undo(call_id))
-    stories = _read(archive, {*call_ids, *undo_ids}, since_ms, last_seqs)
-    read = {(story.call_id, story.incarnation) for story in stories}
-    lacking = {story.undoes for story in with_undos(stories) if story.undoes is not None}
-    older = [story for story in _read(archive, lacking, None) if (story.call_id, story.incarnation) not in read]
-    joined = with_undos([*stories, *older])
-    asked = [story for story in joined if story.undo_call_id or (story.call_id, story.incarnation) in read]
-    return _with_outer_states(archive, asked)
+    summaries = _read_unmerged(log, {*call_ids, *undo_ids}, since_ms, last_seqs)
+    loaded = {(summary.call_id, summary.incarnation) for summary in summaries}
+    missing_target_ids = {summary.undoes for summary in merge_undos(summaries) if summary.undoes is not None}
+    undo_targets = [
+        summary
+        for summary in _read_unmerged(log, missing_target_ids, None)
+        if (summary.call_id, summary.incarnation) not in loaded
+    ]
+    merged = merge_undos([*summaries, *undo_targets])
+    requested = [
+        summary for summary in merged if summary.undo_call_id or (summary.call_id, summary.incarnation) in loaded
+    ]
+    return _load_parent_states(log, requested)
 
 
-def _with_outer_states(archive: Archive, stories: list[Story]) -> list[Story]:
+def _load_parent_states(log: Archive, summaries: list[Story]) -> list[Story]:
     """Set `outer_state` on each successful nested call that has an ancestor being undone or escalated.
 
     Each iteration climbs one level. `pending` pairs a summary with the id of its next ancestor (`outer`).
     """
-    inner = [(story, story.outer) for story in stories if story.is_success and story.outer is not None]
-    known: list[Story] = []
-    asked: set[str] = set()
-    for _ in range(_MOST_QUOTINGS):
-        if not inner:
+    pending = [(summary, summary.outer) for summary in summaries if summary.is_success and summary.outer is not None]
+    ancestors: list[Story] = []
+    fetched_ids: set[str] = set()
+    for _ in range(_MAX_NESTING_DEPTH):
+        if not pending:
             break
-        since_ms = max(0, min(story.began_ms for story, _ in inner) - CLOCKS_DIFFER_MS)
-        new = {call_id for _, outer in inner for call_id in (outer, undo_id(outer))} - asked
-        asked |= new
-        known += _read(archive, new, since_ms)
+        since_ms = max(0, min(summary.began_ms for summary, _ in pending) - MAX_CLOCK_SKEW_MS)
+        new_ids = {call_id for _, parent in pending for call_id in (parent, undo_id(parent))} - fetched_ids
+        fetched_ids |= new_ids
+        ancestors += _read_unmerged(log, new_ids, since_ms)
         by_id: dict[str, list[Story]] = {}
-        for story in with_undos(known):
-            by_id.setdefault(story.call_id, []).append(story)
-        further = []
-        for story, outer_id in inner:
-            outer = _holder_at(story.began_ms, by_id.get(outer_id, ()))
-            if outer is None:
+        for summary in merge_undos(ancestors):
+            by_id.setdefault(summary.call_id, []).append(summary)
+        next_level = []
+        for summary, parent_id in pending:
+            parent = _find_incarnation_at(summary.began_ms, by_id.get(parent_id, ()))
+            if parent is None:
                 continue
-            if outer.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
-                story.outer_state = outer.state
-            elif outer.is_success and outer.outer is not None:
-                further.append((story, outer.outer))
-        inner = further
-    return stories
+            if parent.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
+                summary.outer_state = parent.state
+            elif parent.is_success and parent.outer is not None:
+                next_level.append((summary, parent.outer))
+        pending = next_level
+    return summaries
 
 
-def with_undos(stories: Iterable[Story]) -> list[Story]:
+def merge_undos(summaries: Iterable[Story]) -> list[Story]:
     """Merge each undo call into the successful call that it rolls back, and sort by start time."""
     by_undo_id: dict[str, list[Story]] = {}
-    lone_undos = []
-    for story in sorted(stories, key=lambda story: (is_undo(story.call_id), story.began_ms)):
-        if not is_undo(story.call_id):
-            by_undo_id.setdefault(undo_id(story.call_id), []).append(story)
+    unmatched_undos = []
+    for summary in sorted(summaries, key=lambda summary: (is_undo(summary.call_id), summary.began_ms)):
+        if not is_undo(summary.call_id):
+            by_undo_id.setdefault(undo_id(summary.call_id), []).append(summary)
             continue
-        calls = by_undo_id.get(story.call_id, [])
-        target = _target_of(story, calls)
+        calls = by_undo_id.get(summary.call_id, [])
+        target = _find_undo_target(summary, calls)
         if target is not None and target.is_success:
-            calls[calls.index(target)] = target.with_undo(story)
+            calls[calls.index(target)] = target.with_undo(summary)
         else:
-            lone_undos.append(story)
-    joined = chain(*by_undo_id.values(), lone_undos)
-    return sorted(joined, key=lambda story: (story.began_ms, story.outer is not None))
+            unmatched_undos.append(summary)
+    merged = chain(*by_undo_id.values(), unmatched_undos)
+    return sorted(merged, key=lambda summary: (summary.began_ms, summary.outer is not None))
 
 
-def _target_of(undo: Story, calls: Sequence[Story]) -> Story | None:
+def _find_undo_target(undo: Story, calls: Sequence[Story]) -> Story | None:
     """Pick the incarnation that an undo call rolls back: by its labels if available, otherwise by time."""
     order = order_of(undo.labels)
     if order is None:
-        return _holder_at(undo.began_ms, calls)
+        return _find_incarnation_at(undo.began_ms, calls)
     return next((call for call in calls if call.incarnation == order.incarnation), None)
 
 
-def _holder_at(at_ms: int, oldest_first: Sequence[Story]) -> Story | None:
+def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[Story]) -> Story | None:
     """Return the incarnation that was current at `timestamp_ms`, allowing for clock skew."""
-    begun = [call for call in oldest_first if call.began_ms <= at_ms]
-    if begun:
-        return begun[-1]
-    return next((call for call in oldest_first if call.began_ms <= at_ms + CLOCKS_DIFFER_MS), None)
+    started = [call for call in oldest_first if call.began_ms <= timestamp_ms]
+    if started:
+        return started[-1]
+    return next((call for call in oldest_first if call.began_ms <= timestamp_ms + MAX_CLOCK_SKEW_MS), None)
 
 
-def stories_in(decided: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
+def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
     """Build one summary per incarnation from a partition's decisions."""
-    stories: list[Story] = []
-    newest: dict[str, Story] = {}
-    for decision, event in decided:
+    summaries: list[Story] = []
+    latest_by_id: dict[str, Story] = {}
+    for decision, event in decisions_and_events:
         if decision.status is None:
             continue
-        story = newest.get(decision.call_id)
-        if story is None or not story.is_continued_by(decision):
-            story = newest[decision.call_id] = Story(decision.call_id)
-            stories.append(story)
-        story.take(decision, event)
-    return stories
+        summary = latest_by_id.get(decision.call_id)
+        if summary is None or not summary.is_continued_by(decision):
+            summary = latest_by_id[decision.call_id] = Story(decision.call_id)
+            summaries.append(summary)
+        summary.take(decision, event)
+    return summaries
 
 
-def _read(
-    archive: Archive, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
+def _read_unmerged(
+    log: Archive, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
 ) -> list[Story]:
     """Read the summaries of exactly these call ids.
 
     If a call opened before `since_ms`, its partition is reread from that point to get the full history.
     """
-    keys: dict[int, set[bytes]] = {}
+    keys_by_partition: dict[int, set[bytes]] = {}
     for key in map(str.encode, call_ids):
-        keys.setdefault(partition_of(key, archive.facts.partition_count), set()).add(key)
-    stories: list[Story] = []
-    for number in keys.keys() & archive.partitions.keys():
-        decisions = list(decisions_with_keys(archive, number, keys[number], since_ms))
-        begun = {decision.incarnation for decision in decisions if decision.call_seq == 1}
-        earlier = {decided.incarnation for decided in decisions if decided.incarnation is not None} - begun
-        if earlier and since_ms is not None:
-            known = {(decision.call_id, decision.incarnation) for decision in decisions}
-            again = decisions_with_keys(archive, number, keys[number], _opened_ms(archive, number, min(earlier)))
-            decisions = [decision for decision in again if (decision.call_id, decision.incarnation) in known]
+        keys_by_partition.setdefault(partition_of(key, log.facts.partition_count), set()).add(key)
+    summaries: list[Story] = []
+    for partition in keys_by_partition.keys() & log.partitions.keys():
+        decisions = list(read_decisions_by_key(log, partition, keys_by_partition[partition], since_ms))
+        opened_in_range = {decision.incarnation for decision in decisions if decision.call_seq == 1}
+        opened_earlier = {
+            decided.incarnation for decided in decisions if decided.incarnation is not None
+        } - opened_in_range
+        if opened_earlier and since_ms is not None:
+            calls_in_range = {(decision.call_id, decision.incarnation) for decision in decisions}
+            full_history = read_decisions_by_key(
+                log, partition, keys_by_partition[partition], _fetch_scan_start_ms(log, partition, min(opened_earlier))
+            )
+            decisions = [
+                decision for decision in full_history if (decision.call_id, decision.incarnation) in calls_in_range
+            ]
         if last_seqs is not None:
-            decisions = [decision for decision in decisions if decision.seq <= last_seqs[number]]
-        stories += stories_in(with_events(archive, number, decisions))
-    return [story for story in stories if story.has_state]
+            decisions = [decision for decision in decisions if decision.seq <= last_seqs[partition]]
+        summaries += build_summaries(fetch_input_events(log, partition, decisions))
+    return [summary for summary in summaries if summary.has_state]
 
 
-def decisions_with_keys(archive: Archive, number: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
-    history = archive.partition(number)
-    topic = archive.facts.decisions_topic
-    bounds = bounds_in(history, topic, TimeRange(since_ms))
-    decoder = OutputDecoder(archive.lookup)
+def read_decisions_by_key(log: Archive, partition: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
+    history = log.partition(partition)
+    topic = log.facts.decisions_topic
+    bounds = fetch_offset_bounds(history, topic, TimeRange(since_ms))
+    decoder = OutputDecoder(log.lookup)
     if isinstance(history, SearchableHistory):
         records = history.with_keys(topic, *bounds, keys)
     else:
-        records = iter(read_sealed(archive, number, bounds))
+        records = iter(read_sealed(log, partition, bounds))
     for record in records:
         if record.key in keys:
-            yield believed(logged_decision(record, decoder), topic, number)
+            yield require_decision(logged_decision(record, decoder), topic, partition)
 
 
-def _opened_ms(archive: Archive, number: int, incarnation: int) -> int | None:
+def _fetch_scan_start_ms(log: Archive, partition: int, incarnation: int) -> int | None:
     """Return a timestamp safely before the call opened, or None if its ToolCall is unreadable."""
-    topic = archive.facts.input_topics[0]
+    topic = log.facts.input_topics[0]
     with suppress(AccessError):
-        for record in read_records_at(archive.partition(number), topic, [incarnation]):
-            return max(0, record.timestamp_ms - CLOCKS_DIFFER_MS)
+        for record in read_records_at(log.partition(partition), topic, [incarnation]):
+            return max(0, record.timestamp_ms - MAX_CLOCK_SKEW_MS)
     return None
 
 
-def with_events(archive: Archive, number: int, decisions: list[Decision]) -> Iterator[tuple[Decision, Event | None]]:
+def fetch_input_events(
+    log: Archive, partition: int, decisions: list[Decision]
+) -> Iterator[tuple[Decision, Event | None]]:
     """Pair each decision with its input event, or with None if that is not needed, deleted or denied by ACLs."""
     events: dict[tuple[str, int], Event | None] = {}
-    wanted = [decision.input for decision in decisions if _event_says_more(decision)]
-    for topic, decode in zip(archive.facts.input_topics, event_decoders(archive.lookup), strict=True):
-        offsets = [at.offset for at in wanted if at.topic == topic]
+    input_refs = [decision.input for decision in decisions if _needs_event(decision)]
+    for topic, decode in zip(log.facts.input_topics, event_decoders(log.lookup), strict=True):
+        offsets = [input_ref.offset for input_ref in input_refs if input_ref.topic == topic]
         with suppress(AccessError):
-            for record in read_records_at(archive.partition(number), topic, offsets):
+            for record in read_records_at(log.partition(partition), topic, offsets):
                 events[topic, record.offset] = decode(record.key, record.value)
     for decision in decisions:
         yield decision, events.get((decision.input.topic, decision.input.offset))
 
 
-def _event_says_more(decision: Decision) -> bool:
+def _needs_event(decision: Decision) -> bool:
     """Whether the event has data that the decision omits: labels, a late result, or a failed undo's payload."""
     if decision.event is EventType.RESULT:
         return decision.verdict is not Verdict.COMMIT
     return decision.verdict is Verdict.OPEN or decision.outcome is Outcome.FAILED
 
 
-def read_conversation(archive: Archive, conversation: str, within: TimeRange) -> list[Story]:
+def read_conversation(log: Archive, conversation: str, within: TimeRange) -> list[Story]:
     """Read the summaries of a conversation's calls that opened in the range. Raises like `read_summaries`.
 
     A ToolCall names its conversation either in a label or as part of its call id.
     """
     key_of(conversation)  # raises UsageError if it is not UTF-8
     # Filter on raw bytes before decoding. A nested call's id embeds its parent's id, URL-quoted once per level.
-    forms = [conversation]
-    for _ in range(_MOST_QUOTINGS):
-        forms.append(quote(forms[-1], safe=":@+=,-._"))
-    parts = {form.encode() for form in forms}
-    topic = archive.facts.input_topics[0]
-    decode = event_decoders(archive.lookup)[0]
+    encodings = [conversation]
+    for _ in range(_MAX_NESTING_DEPTH):
+        encodings.append(quote(encodings[-1], safe=":@+=,-._"))
+    needles = {encoding.encode() for encoding in encodings}
+    topic = log.facts.input_topics[0]
+    decode = event_decoders(log.lookup)[0]
     opened_ms = dict[str, int]()
     offsets = dict[str, list[int]]()
-    for number in archive.partitions:
-        history = archive.partition(number)
-        bounds = bounds_in(history, topic, within)
+    for partition in log.partitions:
+        history = log.partition(partition)
+        bounds = fetch_offset_bounds(history, topic, within)
         if isinstance(history, SearchableHistory):
-            records = history.containing(topic, *bounds, parts)
+            records = history.containing(topic, *bounds, needles)
         else:
             records = history.read(topic, *bounds)
         for record in records:
-            if any(part in (record.value or b"") for part in parts):
+            if any(needle in (record.value or b"") for needle in needles):
                 call = decode(record.key, record.value)
                 if isinstance(call, ToolCall) and conversation_of(call.call_id, call.labels) == conversation:
                     opened_ms.setdefault(call.call_id, record.timestamp_ms)
                     offsets.setdefault(call.call_id, []).append(record.offset)
     if not opened_ms:
         return []
-    stories = read_stories(archive, opened_ms, max(0, min(opened_ms.values()) - CLOCKS_DIFFER_MS))
-    return _requested_at(offsets, stories)
+    summaries = read_summaries(log, opened_ms, max(0, min(opened_ms.values()) - MAX_CLOCK_SKEW_MS))
+    return _filter_incarnations(offsets, summaries)
 
 
-def _requested_at(offsets: dict[str, list[int]], stories: list[Story]) -> list[Story]:
+def _filter_incarnations(offsets: dict[str, list[int]], summaries: list[Story]) -> list[Story]:
     """Keep only the incarnations that were current at one of the given ToolCall offsets of their call_id."""
-    next_opening: dict[str, int] = {}
-    requested = []
-    for story in reversed(stories):
-        if story.incarnation is None or story.call_id not in offsets:
-            requested.append(story)
+    next_incarnation: dict[str, int] = {}
+    matching = []
+    for summary in reversed(summaries):
+        if summary.incarnation is None or summary.call_id not in offsets:
+            matching.append(summary)
             continue
-        end = next_opening.get(story.call_id, inf)
-        if any(story.incarnation <= offset < end for offset in offsets[story.call_id]):
-            requested.append(story)
-        next_opening[story.call_id] = story.incarnation
-    return requested[::-1]
+        end = next_incarnation.get(summary.call_id, inf)
+        if any(summary.incarnation <= offset < end for offset in offsets[summary.call_id]):
+            matching.append(summary)
+        next_incarnation[summary.call_id] = summary.incarnation
+    return matching[::-1]

@@ -11,13 +11,13 @@ from typing import NamedTuple
 from epochfence.errors import UsageError
 from epochfence.log.interface import Bounds, LiveHistory, PartitionHistory, TimedHistory
 
-TIME_FORMS = "10m or 2h (ago), 00:10 (local time), 2026-12-01T10:00:00Z, or milliseconds since 1970 (13 digits)"
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+TIME_FORMATS_HELP = "10m or 2h (ago), 00:10 (local time), 2026-12-01T10:00:00Z, or milliseconds since 1970 (13 digits)"
+_UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UNITS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 7 * 86_400_000}
-_DURATION = re.compile(r"(?:[0-9]{1,9}[smhdw])+")
+_DURATION_PATTERN = re.compile(r"(?:[0-9]{1,9}[smhdw])+")
 _MILLISECONDS_DIGITS = 13
 """The length of Unix millisecond timestamps from 2001 to 2286."""
-_OTHER_NUMBERS = {4: "a year", 8: "a date", 10: "in seconds", 16: "in microseconds", 19: "in nanoseconds"}
+_LIKELY_MEANING_BY_DIGITS = {4: "a year", 8: "a date", 10: "in seconds", 16: "in microseconds", 19: "in nanoseconds"}
 
 
 def parse_time_ms(text: str, now: datetime | None = None) -> int:
@@ -29,13 +29,13 @@ def parse_time_ms(text: str, now: datetime | None = None) -> int:
     """
     stripped = text.strip()
     if stripped.isascii() and stripped.isdecimal():
-        return _milliseconds(stripped)
+        return _parse_unix_ms(stripped)
     if now is None:
         now = datetime.now(UTC)
-    if _DURATION.fullmatch(stripped):
-        timestamp_ms = _since_1970_ms(now) - parse_duration_ms(stripped)
+    if _DURATION_PATTERN.fullmatch(stripped):
+        timestamp_ms = _to_unix_ms(now) - parse_duration_ms(stripped)
     else:
-        timestamp_ms = _since_1970_ms(_by_the_clock(stripped, now) or _iso(stripped))
+        timestamp_ms = _to_unix_ms(_parse_time_of_day(stripped, now) or _parse_iso(stripped))
     if timestamp_ms < 0:
         raise UsageError(f"{text!r} is before 1970")
     return timestamp_ms
@@ -44,57 +44,59 @@ def parse_time_ms(text: str, now: datetime | None = None) -> int:
 def parse_duration_ms(text: str) -> int:
     """Parse a duration such as `90s`, `10m`, `2h`, `30d`, `2w` or `1h30m`. Raises UsageError if it is invalid."""
     stripped = text.strip()
-    if not _DURATION.fullmatch(stripped):
+    if not _DURATION_PATTERN.fullmatch(stripped):
         raise UsageError(f"{text!r} is no duration: write it as 90s, 10m, 2h, 30d or 1h30m")
     return sum(int(number) * _UNITS_MS[unit] for number, unit in re.findall(r"([0-9]+)([smhdw])", stripped))
 
 
-def _since_1970_ms(moment: datetime) -> int:
-    return (moment - _EPOCH) // timedelta(milliseconds=1)
+def _to_unix_ms(moment: datetime) -> int:
+    return (moment - _UNIX_EPOCH) // timedelta(milliseconds=1)
 
 
-def _milliseconds(digits: str) -> int:
+def _parse_unix_ms(digits: str) -> int:
     """Raises UsageError if the number of digits suggests another unit."""
     if len(digits) == _MILLISECONDS_DIGITS or digits == "0":
         return int(digits)
-    what = _OTHER_NUMBERS.get(len(digits), "no time")
-    raise UsageError(f"'{digits:.30}' is {what}, and would be read as milliseconds. Write {TIME_FORMS}")
+    likely_meaning = _LIKELY_MEANING_BY_DIGITS.get(len(digits), "no time")
+    raise UsageError(
+        f"'{digits:.30}' is {likely_meaning}, and would be read as milliseconds. Write {TIME_FORMATS_HELP}"
+    )
 
 
-def _by_the_clock(text: str, now: datetime) -> datetime | None:
+def _parse_time_of_day(text: str, now: datetime) -> datetime | None:
     """Return the most recent occurrence of a time such as `00:10` (local by default), or None if it is invalid."""
     if text.removeprefix("T").startswith("24"):  # Python 3.14 reads 24:00 as 00:00, which is the wrong end of today
         return None
     try:
-        shown = time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
+        time_of_day = time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
     except ValueError:
         return None
-    here = now.astimezone(shown.tzinfo)
+    local_now = now.astimezone(time_of_day.tzinfo)
     for days_ago in range(2):
-        day = here.date() - timedelta(days=days_ago)
-        when = datetime.combine(day, shown)
-        if shown.tzinfo is None:
-            when = when.astimezone()
-        if when <= now:
-            return when
+        day = local_now.date() - timedelta(days=days_ago)
+        candidate = datetime.combine(day, time_of_day)
+        if time_of_day.tzinfo is None:
+            candidate = candidate.astimezone()
+        if candidate <= now:
+            return candidate
     return None
 
 
-def _iso(text: str) -> datetime:
+def _parse_iso(text: str) -> datetime:
     try:
-        when = datetime.fromisoformat(re.sub(r"\s*(?:UTC|GMT|Z)$", "Z", text, flags=re.IGNORECASE))
+        parsed = datetime.fromisoformat(re.sub(r"\s*(?:UTC|GMT|Z)$", "Z", text, flags=re.IGNORECASE))
     except ValueError:
-        raise UsageError(f"{text!r} is no time. Write {TIME_FORMS}") from None
-    if when.tzinfo is None:
-        whole = text if ":" in text else f"{text}T00:00"
-        raise UsageError(f"{text!r} has no zone: write {whole}Z for UTC, or another zone as in {whole}+02:00")
-    return when
+        raise UsageError(f"{text!r} is no time. Write {TIME_FORMATS_HELP}") from None
+    if parsed.tzinfo is None:
+        with_time = text if ":" in text else f"{text}T00:00"
+        raise UsageError(f"{text!r} has no zone: write {with_time}Z for UTC, or another zone as in {with_time}+02:00")
+    return parsed
 
 
-def duration_words(duration_ms: int) -> str:
+def format_duration(duration_ms: int) -> str:
     """Format a duration as `40 ms`, `12.3 s`, `4 min 5 s`, `3 h 12 min` or `2 d 3 h`."""
     if duration_ms < 0:
-        return f"-{duration_words(-duration_ms)}"
+        return f"-{format_duration(-duration_ms)}"
     if duration_ms < 10_000:
         return f"{duration_ms:,} ms"
     seconds = duration_ms // 1000
@@ -107,9 +109,9 @@ def duration_words(duration_ms: int) -> str:
     return f"{seconds // 86_400:,} d {seconds // 3600 % 24} h"
 
 
-_LOOK_ON_MS = 86_400_000
+_MAX_SCAN_AHEAD_MS = 86_400_000
 """Stop scanning for out-of-order records after this much log time without one."""
-_LONGEST_STEP_MS = 60_000
+_MAX_STEP_MS = 60_000
 """Caps how much one gap between records counts towards that limit, since the gap may be a clock jump."""
 
 
@@ -122,16 +124,16 @@ class TimeRange(NamedTuple):
     def checked(self) -> "TimeRange":
         """Return self, or raise UsageError if the range is empty."""
         if self.since_ms is not None and self.until_ms is not None and self.until_ms <= self.since_ms:
-            ends = when(self.until_ms)
-            begins = when(self.since_ms)
-            raise UsageError(f"the range is empty: it begins at {begins}, and ends at {ends}")
+            end_text = format_timestamp(self.until_ms)
+            start_text = format_timestamp(self.since_ms)
+            raise UsageError(f"the range is empty: it begins at {start_text}, and ends at {end_text}")
         return self
 
 
 ALL_TIME = TimeRange()
 
 
-def bounds_in(history: PartitionHistory, topic: str, within: TimeRange) -> Bounds:
+def fetch_offset_bounds(history: PartitionHistory, topic: str, within: TimeRange) -> Bounds:
     """Return the offsets from the first to the last record in a time range.
 
     Timestamps can go backwards within a partition, after a clock reset or a leader change. Audits need contiguous
@@ -142,34 +144,38 @@ def bounds_in(history: PartitionHistory, topic: str, within: TimeRange) -> Bound
     start = earliest
     stop = end
     if within.since_ms is not None:
-        start = min(end, max(earliest, offset_at(history, topic, within.since_ms)))
+        start = min(end, max(earliest, fetch_offset_for_time(history, topic, within.since_ms)))
     if within.until_ms is not None:
-        stop = max(start, min(end, offset_at(history, topic, within.until_ms)))
+        stop = max(start, min(end, fetch_offset_for_time(history, topic, within.until_ms)))
         # Do not wait for an open transaction after the range: it may be the incident that the audit is about.
-        rest = Bounds(stop, history.stable_end(topic) if isinstance(history, LiveHistory) else end)
-        for offset in _offsets_of_times(history, topic, rest, range(within.since_ms or 0, within.until_ms)):
+        remaining = Bounds(stop, history.stable_end(topic) if isinstance(history, LiveHistory) else end)
+        for offset in _scan_out_of_order_offsets(
+            history, topic, remaining, range(within.since_ms or 0, within.until_ms)
+        ):
             if start == stop:
                 start = offset
             stop = offset + 1
     return Bounds(start, stop)
 
 
-def _offsets_of_times(history: PartitionHistory, topic: str, rest: Bounds, times_ms: range) -> Iterator[int]:
+def _scan_out_of_order_offsets(
+    history: PartitionHistory, topic: str, remaining: Bounds, times_ms: range
+) -> Iterator[int]:
     """Yield the offsets in `remaining` whose timestamps have gone back into `times_ms`."""
-    passed_ms = 0
-    before_ms = times_ms.stop
-    for record in history.read(topic, *rest):
-        passed_ms += min(_LONGEST_STEP_MS, max(0, record.timestamp_ms - before_ms))
-        before_ms = record.timestamp_ms
+    scanned_ms = 0
+    previous_ms = times_ms.stop
+    for record in history.read(topic, *remaining):
+        scanned_ms += min(_MAX_STEP_MS, max(0, record.timestamp_ms - previous_ms))
+        previous_ms = record.timestamp_ms
         if record.timestamp_ms < times_ms.stop:
-            passed_ms = 0
+            scanned_ms = 0
         if record.timestamp_ms in times_ms:
             yield record.offset
-        elif passed_ms > _LOOK_ON_MS:
+        elif scanned_ms > _MAX_SCAN_AHEAD_MS:
             return
 
 
-def offset_at(history: PartitionHistory, topic: str, timestamp_ms: int) -> int:
+def fetch_offset_for_time(history: PartitionHistory, topic: str, timestamp_ms: int) -> int:
     """Return the offset of the first record at or after a time, or the high watermark if there is none."""
     if isinstance(history, TimedHistory):
         return history.offset_at(topic, timestamp_ms)
@@ -177,9 +183,9 @@ def offset_at(history: PartitionHistory, topic: str, timestamp_ms: int) -> int:
     return next((r.offset for r in history.read(topic, earliest, end) if r.timestamp_ms >= timestamp_ms), end)
 
 
-def when(timestamp_ms: int) -> str:
+def format_timestamp(timestamp_ms: int) -> str:
     try:
-        at = datetime.fromtimestamp(timestamp_ms / 1000, UTC)
+        moment = datetime.fromtimestamp(timestamp_ms / 1000, UTC)
     except (ValueError, OverflowError, OSError):  # a damaged log may contain any number
         return f"at {timestamp_ms} ms"
-    return at.strftime("%Y-%m-%d %H:%M:%S.") + f"{timestamp_ms % 1000:03d} UTC"
+    return moment.strftime("%Y-%m-%d %H:%M:%S.") + f"{timestamp_ms % 1000:03d} UTC"

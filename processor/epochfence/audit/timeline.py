@@ -13,11 +13,18 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import Any
 
-from epochfence.audit.archive import Archive, LastGap, MissingDecision, believed, read_records_at, read_sealed
-from epochfence.audit.erasure import is_marked
-from epochfence.audit.render.decision_sentences import released, sentence
-from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories, stories_in
-from epochfence.audit.time_ranges import ALL_TIME, TimeRange, bounds_in
+from epochfence.audit.archive import (
+    Archive,
+    GapDetector,
+    MissingDecision,
+    read_records_at,
+    read_sealed,
+    require_decision,
+)
+from epochfence.audit.erasure import is_marked_erased
+from epochfence.audit.render.decision_sentences import explain_decision, format_dispatch
+from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, build_summaries, read_summaries
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.log.interface import LogRecord, PartitionHistory
 from epochfence.protocol.conventions.relations import undo_id
 from epochfence.protocol.conventions.remarks import remark_of
@@ -42,13 +49,13 @@ class Speaker(StrEnum):
     UNKNOWN = "sender"
 
 
-_SPEAKERS = {
+_SPEAKER_BY_EVENT = {
     EventType.TOOL_CALL: Speaker.PLANNER,
     EventType.TIMEOUT: Speaker.PLANNER,
     EventType.RESULT: Speaker.GATEWAY,
     EventType.COMPENSATION: Speaker.COMPENSATOR,
 }
-_CAUSES = {Cause.WATCHDOG: Speaker.WATCHDOG, Cause.OPERATOR: Speaker.OPERATOR}
+_SPEAKER_BY_CAUSE = {Cause.WATCHDOG: Speaker.WATCHDOG, Cause.OPERATOR: Speaker.OPERATOR}
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +74,8 @@ class Moment:
         """The role of the event's sender."""
         by_cause = None
         if self.decision.cause is not None:
-            by_cause = _CAUSES.get(self.decision.cause)
-        return by_cause or _SPEAKERS.get(self.decision.event, Speaker.UNKNOWN)
+            by_cause = _SPEAKER_BY_CAUSE.get(self.decision.cause)
+        return by_cause or _SPEAKER_BY_EVENT.get(self.decision.event, Speaker.UNKNOWN)
 
     @property
     def source(self) -> str | None:
@@ -85,7 +92,7 @@ class Moment:
         incarnation = None
         if self.event is not None:
             incarnation = self.event.incarnation
-        return f"({_or_unsaid(incarnation)}, {_or_unsaid(self.decision.epoch)})"
+        return f"({_format_optional(incarnation)}, {_format_optional(self.decision.epoch)})"
 
     @property
     def said(self) -> str:
@@ -107,8 +114,8 @@ class Moment:
             "speaker": str(self.speaker),
             "source": self.source,
             "token": self.token,
-            "sentence": sentence(self.decision),
-            "released": None if self.decision.dispatch is None else released(self.decision.dispatch),
+            "sentence": explain_decision(self.decision),
+            "released": None if self.decision.dispatch is None else format_dispatch(self.decision.dispatch),
             "event": to_json(self.event),
             "event_lost": self.lost,
             "decision": to_json(self.decision),
@@ -144,42 +151,42 @@ class Timeline:
 
         In each incarnation, call_seq counts up from 1. It is 0 if the processor has no record of the call.
         """
-        words = []
-        if self._missing_beginning is not None and self.begins_with_log:
-            words.append(self._missing_beginning)
-        own = [decision for decision in self.decided if decision.call_seq]
-        for before, decision in pairwise(own):
-            is_next = decision.call_seq == before.call_seq + 1 and decision.incarnation == before.incarnation
-            if decision.seq <= before.seq or (not is_next and decision.call_seq != 1):
-                of = ""
-                if decision.incarnation != before.incarnation:
-                    of = f" of {_incarnation_words(before)}"
-                later = f"call_seq {decision.call_seq} of {_incarnation_words(decision)}"
-                words.append(f"{later} follows call_seq {before.call_seq}{of}")
+        problems = []
+        if self._missing_start_message is not None and self.begins_with_log:
+            problems.append(self._missing_start_message)
+        call_decisions = [decision for decision in self.decided if decision.call_seq]
+        for previous, decision in pairwise(call_decisions):
+            is_next = decision.call_seq == previous.call_seq + 1 and decision.incarnation == previous.incarnation
+            if decision.seq <= previous.seq or (not is_next and decision.call_seq != 1):
+                suffix = ""
+                if decision.incarnation != previous.incarnation:
+                    suffix = f" of {_format_incarnation(previous)}"
+                current = f"call_seq {decision.call_seq} of {_format_incarnation(decision)}"
+                problems.append(f"{current} follows call_seq {previous.call_seq}{suffix}")
         if self.gap is not None:
-            words.append(f"a later decision is missing, which may be about it: {self.gap}")
-        return "; ".join(words) or None
+            problems.append(f"a later decision is missing, which may be about it: {self.gap}")
+        return "; ".join(problems) or None
 
     @property
-    def _missing_beginning(self) -> str | None:
-        first = next((decision.call_seq for decision in self.decided if decision.call_seq), 1)
-        if first == 1 or self.within.since_ms is not None:
+    def _missing_start_message(self) -> str | None:
+        first_call_seq = next((decision.call_seq for decision in self.decided if decision.call_seq), 1)
+        if first_call_seq == 1 or self.within.since_ms is not None:
             return None
-        return f"its decisions before call_seq {first} are missing"
+        return f"its decisions before call_seq {first_call_seq} are missing"
 
     @property
     def lacks(self) -> str | None:
         """A description of everything missing from the timeline, whether corrupt, truncated or erased, or None."""
-        words = []
-        if self._missing_beginning is not None and not self.begins_with_log:
-            words.append(self._missing_beginning)
+        problems = []
+        if self._missing_start_message is not None and not self.begins_with_log:
+            problems.append(self._missing_start_message)
         if self.broken is not None:
-            words.append(self.broken)
+            problems.append(self.broken)
         if self.ends_early and self.within.until_ms is None:
-            words.append("the last decisions of the log are missing")
-        if any(map(is_marked, self.decided)):
-            words.append("it was archived without its arguments, answers, labels and error texts")
-        return "; ".join(words) or None
+            problems.append("the last decisions of the log are missing")
+        if any(map(is_marked_erased, self.decided)):
+            problems.append("it was archived without its arguments, answers, labels and error texts")
+        return "; ".join(problems) or None
 
     def shown(self, log_options: str, *, bodies: bool = True) -> "Timeline":
         """Return the timeline for display, with the CLI options `log_options` in its suggested commands.
@@ -188,12 +195,12 @@ class Timeline:
         """
         if self.story is None:
             return self
-        story = replace(self.story, log_options=log_options)
+        summary = replace(self.story, log_options=log_options)
         if not bodies:
             # Check this first: without the bodies, the summary cannot tell whether the tool ever received the key.
-            key = story.idempotency_key if story.uuid else ""
-            story = replace(story, arguments=None, answer=None, idempotency_key=key)
-        return replace(self, story=story)
+            key = summary.idempotency_key if summary.uuid else ""
+            summary = replace(summary, arguments=None, answer=None, idempotency_key=key)
+        return replace(self, story=summary)
 
     @property
     def standing(self) -> Decision | None:
@@ -221,130 +228,132 @@ def read_timeline(archive: Archive, call_id: str, within: TimeRange = ALL_TIME) 
     Events sent to the wrong partition are not included. Raises ClusterError if the cluster is unreachable, LogError if
     a decision is corrupt, and UsageError for an empty time range.
     """
-    number = partition_of(call_id.encode(), archive.facts.partition_count)
-    return read_timelines(archive, number, [call_id], within).get(call_id)
+    partition = partition_of(call_id.encode(), archive.facts.partition_count)
+    return read_timelines(archive, partition, [call_id], within).get(call_id)
 
 
 def read_timelines(
-    archive: Archive, number: int, call_ids: Collection[str], within: TimeRange = ALL_TIME
+    log: Archive, partition: int, call_ids: Collection[str], within: TimeRange = ALL_TIME
 ) -> dict[str, Timeline]:
     """Read several timelines in one scan of a partition. Calls without any moments are omitted."""
-    history = archive.partition(number)
-    keys = {call_id.encode(): call_id for call_id in call_ids}
-    decisions, gap = _decisions(archive, number, keys, within)
-    inputs = _inputs(archive, history, [decision for _, decision in decisions])
-    decoders = dict(zip(archive.facts.input_topics, event_decoders(archive.lookup), strict=True))
+    history = log.partition(partition)
+    call_id_by_key = {call_id.encode(): call_id for call_id in call_ids}
+    decisions, gap = _read_call_decisions(log, partition, call_id_by_key, within)
+    inputs = _read_input_records(log, history, [decision for _, decision in decisions])
+    decoders = dict(zip(log.facts.input_topics, event_decoders(log.lookup), strict=True))
     moments: dict[str, list[Moment]] = {}
     for record, decision in decisions:
-        at = decision.input
-        answered = inputs.get((at.topic, at.offset))
+        input_ref = decision.input
+        input_record = inputs.get((input_ref.topic, input_ref.offset))
         event = None
-        lost = None
-        if answered is None:
-            lost = "it was deleted"
+        missing_reason = None
+        if input_record is None:
+            missing_reason = "it was deleted"
         else:
-            event = decoders[at.topic](answered.key, answered.value)
+            event = decoders[input_ref.topic](input_record.key, input_record.value)
             if event is None:
-                lost = "it does not decode"
-        moment = Moment(decision, record.offset, record.timestamp_ms, event, lost)
-        moments.setdefault(keys[record.key or b""], []).append(moment)
-    extent = archive.partitions[number]
-    log_start = history.bounds(archive.facts.decisions_topic).earliest
+                missing_reason = "it does not decode"
+        moment = Moment(decision, record.offset, record.timestamp_ms, event, missing_reason)
+        moments.setdefault(call_id_by_key[record.key or b""], []).append(moment)
+    extent = log.partitions[partition]
+    log_start = history.bounds(log.facts.decisions_topic).earliest
     timelines = {}
-    for call_id, of_call in moments.items():
-        shown = tuple(moment for moment in of_call if not moment.decision.is_question)
-        if not shown:
+    for call_id, call_moments in moments.items():
+        visible_moments = tuple(moment for moment in call_moments if not moment.decision.is_question)
+        if not visible_moments:
             continue
         later_gap = None
-        if gap is not None and gap.offset > of_call[-1].offset:
-            later_gap = gap.words
+        if gap is not None and gap.offset > call_moments[-1].offset:
+            later_gap = gap.description
         timelines[call_id] = Timeline(
             call_id,
-            number,
-            shown,
+            partition,
+            visible_moments,
             within,
             ends_early=not extent.has_table,
             begins_with_log=extent.begins_after is None and log_start == 0,
             gap=later_gap,
-            decided=tuple(moment.decision for moment in of_call),
-            story=_newest_story(of_call),
+            decided=tuple(moment.decision for moment in call_moments),
+            story=_summarize_latest_incarnation(call_moments),
         )
     if within.until_ms is not None:
         return timelines
-    return _with_undos(archive, timelines)
+    return _load_rollback_states(log, timelines)
 
 
-def _newest_story(moments: Iterable[Moment]) -> Story | None:
-    stories = stories_in((moment.decision, moment.event) for moment in moments)
-    if stories and stories[-1].has_state:
-        return stories[-1]
+def _summarize_latest_incarnation(moments: Iterable[Moment]) -> Story | None:
+    summaries = build_summaries((moment.decision, moment.event) for moment in moments)
+    if summaries and summaries[-1].has_state:
+        return summaries[-1]
     return None
 
 
-def _with_undos(archive: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
+def _load_rollback_states(log: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
     """Update the summaries of successful calls that were later rolled back, directly or through a parent call.
 
     A rollback is logged under another call_id, so the call's own decisions do not show it.
     """
-    done = {
+    succeeded = {
         timeline.call_id: timeline.story
         for timeline in timelines.values()
         if timeline.story and timeline.story.is_success
     }
-    since_ms = max(0, min((story.changed_at_ms for story in done.values()), default=0) - CLOCKS_DIFFER_MS)
-    asked = [undo_id(call_id) if story.outer is None else call_id for call_id, story in done.items()]
-    for story in read_stories(archive, asked, since_ms):
-        if story.call_id in done and story.incarnation == done[story.call_id].incarnation:
-            timelines[story.call_id] = replace(timelines[story.call_id], story=story)
+    since_ms = max(0, min((summary.changed_at_ms for summary in succeeded.values()), default=0) - MAX_CLOCK_SKEW_MS)
+    ids_to_read = [undo_id(call_id) if summary.outer is None else call_id for call_id, summary in succeeded.items()]
+    for summary in read_summaries(log, ids_to_read, since_ms):
+        if summary.call_id in succeeded and summary.incarnation == succeeded[summary.call_id].incarnation:
+            timelines[summary.call_id] = replace(timelines[summary.call_id], story=summary)
     return timelines
 
 
-def reads_all(archive: Archive, call_id: str, within: TimeRange) -> bool:
+def covers_full_history(log: Archive, call_id: str, within: TimeRange) -> bool:
     """Whether reading this range is guaranteed to find every decision about the call."""
-    number = partition_of(call_id.encode(), archive.facts.partition_count)
-    extent = archive.partitions[number]
-    bounds = archive.partition(number).bounds(archive.facts.decisions_topic)
+    partition = partition_of(call_id.encode(), log.facts.partition_count)
+    extent = log.partitions[partition]
+    bounds = log.partition(partition).bounds(log.facts.decisions_topic)
     return within == ALL_TIME and extent.begins_after is None and extent.has_table and bounds.earliest == 0
 
 
-def _decisions(
-    archive: Archive, number: int, keys: Container[bytes | None], within: TimeRange
+def _read_call_decisions(
+    log: Archive, partition: int, keys: Container[bytes | None], within: TimeRange
 ) -> tuple[list[tuple[LogRecord, Decision]], MissingDecision | None]:
     """Return the decisions with these keys, and the last gap in the scanned range."""
-    history = archive.partition(number)
-    topic = archive.facts.decisions_topic
-    bounds = bounds_in(history, topic, within.checked())
-    decoder = OutputDecoder(archive.lookup)
-    last_gap = LastGap(archive, number, bounds)
-    sealed = read_sealed(archive, number, bounds)
+    history = log.partition(partition)
+    topic = log.facts.decisions_topic
+    bounds = fetch_offset_bounds(history, topic, within.checked())
+    decoder = OutputDecoder(log.lookup)
+    gap_detector = GapDetector(log, partition, bounds)
+    sealed = read_sealed(log, partition, bounds)
     decisions = []
     for record in sealed:
-        last_gap.see(record)
+        gap_detector.add(record)
         if record.key in keys:
-            decisions.append((record, believed(logged_decision(record, decoder), topic, number)))
-    last_gap.end(sealed.cut_off)
-    return decisions, last_gap.found
+            decisions.append((record, require_decision(logged_decision(record, decoder), topic, partition)))
+    gap_detector.finish(sealed.cut_off)
+    return decisions, gap_detector.last_gap
 
 
-def _inputs(
-    archive: Archive, history: PartitionHistory, decisions: Iterable[Decision]
+def _read_input_records(
+    log: Archive, history: PartitionHistory, decisions: Iterable[Decision]
 ) -> dict[tuple[str, int], LogRecord]:
     """Return the inputs of these decisions by (topic, offset), omitting deleted ones."""
-    places = [decision.input for decision in decisions]
+    input_refs = [decision.input for decision in decisions]
     return {
         (topic, record.offset): record
-        for topic in archive.facts.input_topics
-        for record in read_records_at(history, topic, (at.offset for at in places if at.topic == topic))
+        for topic in log.facts.input_topics
+        for record in read_records_at(
+            history, topic, (input_ref.offset for input_ref in input_refs if input_ref.topic == topic)
+        )
     }
 
 
-def _incarnation_words(decision: Decision) -> str:
+def _format_incarnation(decision: Decision) -> str:
     if decision.incarnation is None:
         return "no incarnation"
     return f"incarnation {decision.incarnation}"
 
 
-def _or_unsaid(value: int | None) -> str:
+def _format_optional(value: int | None) -> str:
     if value is None:
         return "?"
     return str(value)

@@ -21,8 +21,8 @@ from epochfence.protocol.events import Input
 # ---- field differences -----------------------------------------------------------------------------------------------
 
 
-_LONGEST = 200
-_INNER_FIELDS: dict[type, tuple[str, ...]] = {
+_MAX_VALUE_CHARS = 200
+_NESTED_FIELDS: dict[type, tuple[str, ...]] = {
     Dispatch: tuple(field.name for field in fields(Dispatch)),
     Input: tuple(field.name for field in fields(Input)),
     Chain: Chain._fields,
@@ -37,40 +37,42 @@ class FieldDifference(NamedTuple):
     computed: str
 
 
-def first_difference(names: Sequence[str], logged: object, computed: object) -> FieldDifference:
+def find_first_difference(names: Sequence[str], logged: object, computed: object) -> FieldDifference:
     """Return the first field that differs, descending into nested records. At least one must differ."""
     name = next(name for name in names if getattr(logged, name) != getattr(computed, name))
-    ours = getattr(logged, name)
-    theirs = getattr(computed, name)
-    for kind, inner_names in _INNER_FIELDS.items():
-        if isinstance(ours, kind) and isinstance(theirs, kind):
-            inner = first_difference(inner_names, ours, theirs)
-            return inner._replace(field=f"{name}.{inner.field}")
-    return difference(name, ours, theirs)
+    logged_value = getattr(logged, name)
+    computed_value = getattr(computed, name)
+    for nested_type, nested_names in _NESTED_FIELDS.items():
+        if isinstance(logged_value, nested_type) and isinstance(computed_value, nested_type):
+            nested = find_first_difference(nested_names, logged_value, computed_value)
+            return nested._replace(field=f"{name}.{nested.field}")
+    return describe_difference(name, logged_value, computed_value)
 
 
-def difference(name: str, logged: object, computed: object) -> FieldDifference:
+def describe_difference(name: str, logged: object, computed: object) -> FieldDifference:
     """Format two unequal values. If they print alike, such as payloads of equal length, prefix one with "other"."""
-    ours = shown(name, logged)
-    theirs = shown(name, computed)
-    return FieldDifference(name, ours, f"other {theirs}" if ours == theirs else theirs)
+    logged_text = format_field_value(name, logged)
+    computed_text = format_field_value(name, computed)
+    return FieldDifference(
+        name, logged_text, f"other {computed_text}" if logged_text == computed_text else computed_text
+    )
 
 
-def shown(name: str, value: Any) -> str:
+def format_field_value(name: str, value: Any) -> str:
     """Format a value briefly. Payloads are shown only by their length."""
     if value is None:
         return "null"
     if isinstance(value, bytes):
-        hashed = "digest" in name or "chain" in name or name == "first_ok_execution"
-        if hashed:
+        is_hash = "digest" in name or "chain" in name or name == "first_ok_execution"
+        if is_hash:
             return value.hex()
         return f"{len(value)} bytes"
     if isinstance(value, Dispatch):
         return f"{value.action} of epoch {value.epoch}"
     text = str(value)
-    if len(text) <= _LONGEST:
+    if len(text) <= _MAX_VALUE_CHARS:
         return text
-    return f"{text[:_LONGEST]}…"
+    return f"{text[:_MAX_VALUE_CHARS]}…"
 
 
 # ---- findings ---------------------------------------------------------------------------------------------------
@@ -125,7 +127,7 @@ class FindingKind(StrEnum):
     """The same successful call was rolled back twice."""
 
 
-OF_SENDERS = frozenset({FindingKind.ANSWERED_EARLY, FindingKind.UNDONE_EARLY, FindingKind.UNDONE_TWICE})
+CLIENT_FAULTS = frozenset({FindingKind.ANSWERED_EARLY, FindingKind.UNDONE_EARLY, FindingKind.UNDONE_TWICE})
 """Findings caused by clients. Any other kind is a *contradiction*: the log itself is inconsistent."""
 
 
@@ -145,15 +147,15 @@ class Finding(NamedTuple):
     computed: str | None = None
 
     def __str__(self) -> str:
-        at = "" if self.offset is None else f"@{self.offset}"
+        offset = "" if self.offset is None else f"@{self.offset}"
         seq = "" if self.seq is None else f"seq {self.seq}"
         call = ""
         if self.call_id is not None:
             call = f"call {self.call_id!r}"
-        about = ""
+        context = ""
         if seq or call:
-            about = f" ({', '.join(filter(None, (call, seq)))})"
-        return f"{self.kind} {self.topic}[{self.partition}]{at}{about}: {self.detail}"
+            context = f" ({', '.join(filter(None, (call, seq)))})"
+        return f"{self.kind} {self.topic}[{self.partition}]{offset}{context}: {self.detail}"
 
 
 class ProofClaim(NamedTuple):
@@ -194,7 +196,7 @@ CLAIMS = (
 """Every `FindingKind` breaks one of these claims."""
 
 
-NEED_INPUTS = frozenset(
+CHECKS_NEEDING_INPUTS = frozenset(
     {
         _K.MISSING_INPUT,
         _K.INPUTS_CHAIN,
@@ -245,7 +247,7 @@ class ChainHead(NamedTuple):
     inputs: str
 
 
-COUNTED = (
+COUNTER_NAMES = (
     "decisions",
     "inputs",
     "transactions",
@@ -263,7 +265,7 @@ class Proof:
     """The report of a verification. `findings`, `parameter_changes` and `void` are capped at MAX_FINDINGS."""
 
     prefix: str
-    counts: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(COUNTED, 0)))
+    counts: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(COUNTER_NAMES, 0)))
     findings: list[Finding] = field(default_factory=list)
     contradiction: Finding | None = None
     """The first finding that is not in CLIENT_FAULTS."""
@@ -302,12 +304,12 @@ class Proof:
     @property
     def contradictions(self) -> int:
         """The number of findings, excluding CLIENT_FAULTS."""
-        return self.findings_by_kind.total() - sum(self.findings_by_kind[kind] for kind in OF_SENDERS)
+        return self.findings_by_kind.total() - sum(self.findings_by_kind[kind] for kind in CLIENT_FAULTS)
 
     def add(self, finding: Finding) -> None:
         """Add a finding."""
         self.findings_by_kind[finding.kind] += 1
-        if self.contradiction is None and finding.kind not in OF_SENDERS:
+        if self.contradiction is None and finding.kind not in CLIENT_FAULTS:
             self.contradiction = finding
         if len(self.findings) < MAX_FINDINGS:
             self.findings.append(finding)
@@ -367,9 +369,10 @@ class Proof:
             "table_calls": self.table_calls,
             "undecided": self.undecided,
             "out_of_broker_order": {"decisions": self.departures, "largest_ms": self.largest_departure_ms},
-            "parameter_changes": [stated._asdict() for stated in self.parameter_changes],
+            "parameter_changes": [change._asdict() for change in self.parameter_changes],
             "claims": [
-                {"claim": c.text, "holds": self.bears_out(c), "wholly": self.verdict_on(c) != "part"} for c in CLAIMS
+                {"claim": claim.text, "holds": self.bears_out(claim), "wholly": self.verdict_on(claim) != "part"}
+                for claim in CLAIMS
             ],
             "findings": [{**finding._asdict(), "kind": str(finding.kind)} for finding in self.findings],
             "findings_by_kind": {str(kind): count for kind, count in self.findings_by_kind.items()},
@@ -377,15 +380,15 @@ class Proof:
         }
 
 
-class Notes:
+class FindingReporter:
     """Adds findings about one partition to a proof."""
 
-    def __init__(self, proof: Proof, facts: TopicFacts, number: int) -> None:
+    def __init__(self, proof: Proof, topic_metadata: TopicFacts, partition: int) -> None:
         self._proof = proof
-        self._facts = facts
-        self._number = number
+        self._topic_metadata = topic_metadata
+        self._partition = partition
 
-    def decision(
+    def report_decision(
         self,
         kind: FindingKind,
         offset: int | None,
@@ -396,20 +399,31 @@ class Notes:
         computed: str | None = None,
     ) -> None:
         """Report a fault in a record of `decisions`, or in the whole topic."""
-        topic = self._facts.decisions_topic
+        topic = self._topic_metadata.decisions_topic
         if decision is None:
             call_id = None
             seq = None
         else:
             call_id = decision.call_id
             seq = decision.seq
-        self._proof.add(Finding(kind, topic, self._number, offset, call_id, detail, seq, field, logged, computed))
+        self._proof.add(Finding(kind, topic, self._partition, offset, call_id, detail, seq, field, logged, computed))
 
-    def table(self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object) -> None:
+    def report_table(
+        self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object
+    ) -> None:
         """Report a fault in the epoch table."""
         values: tuple[str | None, str | None, str | None] = (None, None, None)
         if field is not None:
-            values = difference(field, logged, computed)
+            values = describe_difference(field, logged, computed)
         self._proof.add(
-            Finding(FindingKind.TABLE, self._facts.table_topic, self._number, None, call_id, detail, None, *values)
+            Finding(
+                FindingKind.TABLE,
+                self._topic_metadata.table_topic,
+                self._partition,
+                None,
+                call_id,
+                detail,
+                None,
+                *values,
+            )
         )

@@ -31,40 +31,42 @@ class UndoCall:
     """The time of its commit or escalation, or else of its last event."""
 
 
-class UndoCalls:
+class UndoCallCollector:
     """Collects the undo calls of one partition into `collected`."""
 
     def __init__(self, partition: int, collected: list[UndoCall]) -> None:
         self._partition = partition
         self._collected = collected
-        self._open: dict[str, UndoCall] = {}
+        self._open_by_id: dict[str, UndoCall] = {}
 
-    def take(self, decision: Decision, event: Event | None, offset: int) -> None:
+    def add(self, decision: Decision, event: Event | None, offset: int) -> None:
         if not decision.call_seq or not is_undo(decision.call_id):
             return
         call_id = decision.call_id
-        at_ms = decision.input.timestamp_ms
+        timestamp_ms = decision.input.timestamp_ms
         if decision.verdict is Verdict.OPEN and type(event) is ToolCall:
             order = order_of(event.labels)
             if order is not None:
-                self._open[call_id] = UndoCall(call_id, self._partition, offset, decision.seq, order, at_ms, at_ms)
-                self._collected.append(self._open[call_id])
-        elif call_id in self._open:
-            self._open[call_id].open_until_ms = at_ms
+                self._open_by_id[call_id] = UndoCall(
+                    call_id, self._partition, offset, decision.seq, order, timestamp_ms, timestamp_ms
+                )
+                self._collected.append(self._open_by_id[call_id])
+        elif call_id in self._open_by_id:
+            self._open_by_id[call_id].open_until_ms = timestamp_ms
             if decision.verdict is Verdict.COMMIT or decision.verdict is Verdict.ESCALATE:
-                del self._open[call_id]
+                del self._open_by_id[call_id]
 
 
-def second_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]]:
+def find_duplicate_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]]:
     """Yield (duplicate, first) for undo calls that roll back the same successful call."""
-    first: dict[tuple[str, int], UndoCall] = {}
+    first_by_target: dict[tuple[str, int], UndoCall] = {}
     for undo in undos:
-        earlier = first.setdefault((undo.call_id, undo.order.incarnation), undo)
+        earlier = first_by_target.setdefault((undo.call_id, undo.order.incarnation), undo)
         if earlier is not undo:
             yield undo, earlier
 
 
-def early_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]]:
+def find_premature_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]]:
     """Yield (undo, blocker) for each undo that started before the undo of a newer call had finished."""
     groups: dict[str, list[UndoCall]] = defaultdict(list)
     for undo in undos:
@@ -72,9 +74,9 @@ def early_undos(undos: Iterable[UndoCall]) -> Iterator[tuple[UndoCall, UndoCall]
             groups[undo.order.group].append(undo)
     for group in groups.values():
         newest_first = sorted(group, key=lambda undo: -undo.order.entry)
-        slowest = newest_first[0]
+        last_to_finish = newest_first[0]
         for undo in newest_first[1:]:
-            if slowest.open_until_ms > undo.opened_ms:
-                yield undo, slowest
-            if undo.open_until_ms > slowest.open_until_ms:
-                slowest = undo
+            if last_to_finish.open_until_ms > undo.opened_ms:
+                yield undo, last_to_finish
+            if undo.open_until_ms > last_to_finish.open_until_ms:
+                last_to_finish = undo

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, fields, replace
 from itertools import chain
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive, lacking, read_decisions
-from epochfence.audit.erasure import is_marked
-from epochfence.audit.verify_findings import first_difference
+from epochfence.audit.archive import Archive, describe_missing_data, read_decisions
+from epochfence.audit.erasure import is_marked_erased
+from epochfence.audit.verify_findings import find_first_difference
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
@@ -43,11 +43,11 @@ from epochfence.wire.routing import partition_of
 # ---- the change -------------------------------------------------------------------------------------------------
 
 
-LIMIT = (
+CAVEAT = (
     "This decides the same events again. After other decisions, tools and planners would have sent other events, and "
     "these are not in the log."
 )
-_BEFORE = "=before:"
+_MOVE_SEPARATOR = "=before:"
 
 
 class Position(NamedTuple):
@@ -85,8 +85,8 @@ class Change:
 
     def checked(self) -> "Change":
         """Return self, or raise UsageError unless exactly one valid change is set."""
-        given = (self.policy, self.orphans, self.max_epochs, self.retention_ms, self.without or None, self.move)
-        if sum(value is not None for value in given) != 1:
+        options = (self.policy, self.orphans, self.max_epochs, self.retention_ms, self.without or None, self.move)
+        if sum(value is not None for value in options) != 1:
             raise UsageError("a what-if makes exactly one change, so that every difference comes from it")
         if self.max_epochs is not None and not MIN_MAX_EPOCHS <= self.max_epochs <= MAX_MAX_EPOCHS:
             raise UsageError(f"max_epochs is from {MIN_MAX_EPOCHS} to {MAX_MAX_EPOCHS}, not {self.max_epochs}")
@@ -118,8 +118,8 @@ class Change:
         if self.policy is not None:
             key = event.idempotency_key
             if self.policy is Policy.REPLAY and not key:
-                known = None if record is None else record.incarnation
-                key = f"{event.call_id}@{offset if known is None else known}"
+                incarnation = None if record is None else record.incarnation
+                key = f"{event.call_id}@{offset if incarnation is None else incarnation}"
             event = replace(event, policy=self.policy, idempotency_key=key)
         if self.orphans is not None:
             event = replace(event, orphans=self.orphans)
@@ -129,13 +129,13 @@ class Change:
 
     def words(self) -> str:
         """Describe the change for users."""
-        which = "every call" if self.call_id is None else "the call"
+        subject = "every call" if self.call_id is None else "the call"
         if self.policy is not None:
-            return f"the policy of {which} is {self.policy}"
+            return f"the policy of {subject} is {self.policy}"
         if self.orphans is not None:
-            return f"orphans of {which} is {self.orphans}"
+            return f"orphans of {subject} is {self.orphans}"
         if self.max_epochs is not None:
-            return f"max_epochs of {which} is {self.max_epochs}"
+            return f"max_epochs of {subject} is {self.max_epochs}"
         if self.retention_ms is not None:
             return f"retention_ms is {self.retention_ms}"
         if self.move is not None:
@@ -158,25 +158,25 @@ def parse_position(text: str, archive: Archive) -> Position:
     if topic not in topics:
         raise UsageError(f"{text!r} names no input topic: they are {', '.join(topics)}")
     if partition not in archive.partitions:
-        there = ", ".join(map(str, archive.partitions))
-        raise UsageError(f"{text!r} names a partition that does not exist: there are {there}")
+        available = ", ".join(map(str, archive.partitions))
+        raise UsageError(f"{text!r} names a partition that does not exist: there are {available}")
     return Position(topic, partition, offset)
 
 
 def parse_move(text: str, archive: Archive) -> Move:
     """Parse `POSITION=before:POSITION`. Raises UsageError if it is invalid."""
-    what, there, before = text.partition(_BEFORE)
-    if not there:
+    moved, separator, before = text.partition(_MOVE_SEPARATOR)
+    if not separator:
         raise UsageError(f"{text!r} is no move: write it as results:0:17=before:timeouts:0:3")
-    return Move(parse_position(what, archive), parse_position(before, archive))
+    return Move(parse_position(moved, archive), parse_position(before, archive))
 
 
 # ---- the comparison ---------------------------------------------------------------------------------------------
 
 
-TOLD_OF_A_CALL = 20
+MAX_DIFFERENCES_PER_CALL = 20
 """Further differences are counted but not stored."""
-_FIELDS = tuple(field.name for field in fields(Decision))
+_DECISION_FIELDS = tuple(field.name for field in fields(Decision))
 
 
 class Judgement(NamedTuple):
@@ -278,7 +278,7 @@ class WhatIf:
             "change": self.change.words(),
             "partitions": list(self.partitions),
             "lacks": self.lacks,
-            "limit": LIMIT,
+            "limit": CAVEAT,
             "decisions": self.decisions,
             "calls": self.calls,
             "calls_not_folded": self.not_folded,
@@ -286,26 +286,26 @@ class WhatIf:
             "differing_calls": len(self.differing),
             "differing_ends": sum(call.ends_otherwise for call in self.differing),
             "totals": {name: {"logged": self.logged[name], "computed": self.computed[name]} for name in names},
-            "calls_that_differ": [_call_json(call) for call in self.differing],
+            "calls_that_differ": [_call_to_json(call) for call in self.differing],
         }
 
 
-def _call_json(call: CallDifference) -> dict[str, Any]:
+def _call_to_json(call: CallDifference) -> dict[str, Any]:
     return {
         "partition": call.partition,
         "call_id": call.call_id,
         "differing_decisions": call.count,
         "decisions": [
             {
-                "seq": differing.seq,
-                "input": differing.position._asdict(),
-                "event": differing.event,
-                "epoch": differing.epoch,
-                "said": differing.said,
-                "logged": differing.logged._asdict(),
-                "computed": None if differing.computed is None else differing.computed._asdict(),
+                "seq": diff.seq,
+                "input": diff.position._asdict(),
+                "event": diff.event,
+                "epoch": diff.epoch,
+                "said": diff.said,
+                "logged": diff.logged._asdict(),
+                "computed": None if diff.computed is None else diff.computed._asdict(),
             }
-            for differing in call.differing
+            for diff in call.differing
         ],
         "logged_end": None if call.logged_end is None else call.logged_end._asdict(),
         "computed_end": None if call.computed_end is None else call.computed_end._asdict(),
@@ -319,13 +319,13 @@ def what_if(archive: Archive, change: Change) -> WhatIf:
     not reproduce the log, and ClusterError if the cluster is unreachable.
     """
     change.checked()
-    concerned = {position.partition for position in change.positions}
+    affected = {position.partition for position in change.positions}
     if change.call_id is not None:
-        concerned.add(partition_of(change.call_id.encode(), archive.facts.partition_count))
-    numbers = tuple(sorted(concerned or archive.partitions))
-    result = WhatIf(archive.prefix, change, numbers, lacking(archive, numbers))
-    for number in result.partitions:
-        _PartitionComparison(archive, number, change, result).run()
+        affected.add(partition_of(change.call_id.encode(), archive.facts.partition_count))
+    partition_ids = tuple(sorted(affected or archive.partitions))
+    result = WhatIf(archive.prefix, change, partition_ids, describe_missing_data(archive, partition_ids))
+    for partition in result.partitions:
+        _PartitionComparison(archive, partition, change, result).run()
     result.differing.sort(key=lambda call: (call.first_seq, call.partition))
     return result
 
@@ -337,11 +337,11 @@ class _LoggedTransaction(NamedTuple):
     checkpoint: Checkpoint | None
 
 
-def _transactions(archive: Archive, number: int) -> Iterator[_LoggedTransaction]:
+def _read_transactions(log: Archive, partition: int) -> Iterator[_LoggedTransaction]:
     decisions: list[Decision] = []
-    for read in read_decisions(archive, number):
-        decision = read.decision
-        checkpoint = read.decision.checkpoint
+    for decided in read_decisions(log, partition):
+        decision = decided.decision
+        checkpoint = decided.decision.checkpoint
         # Clear the fields that a replay does not set, so that decisions can be compared with ==.
         decision.decided_at_ms = 0
         decision.checkpoint = None
@@ -353,7 +353,7 @@ def _transactions(archive: Archive, number: int) -> Iterator[_LoggedTransaction]
         yield _LoggedTransaction(decisions, None)
 
 
-def _begun_after(checkpoint: Checkpoint) -> Partition:
+def _partition_from_checkpoint(checkpoint: Checkpoint) -> Partition:
     parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
     return Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
 
@@ -361,208 +361,214 @@ def _begun_after(checkpoint: Checkpoint) -> Partition:
 class _PartitionComparison:
     """Runs the baseline and modified replays of one partition in lockstep."""
 
-    def __init__(self, archive: Archive, number: int, change: Change, found: WhatIf) -> None:
-        self._number = number
+    def __init__(self, log: Archive, partition: int, change: Change, result: WhatIf) -> None:
+        self._partition_id = partition
         self._change = change
-        self._found = found
-        self._archive = archive
-        self._facts = archive.facts
-        self._logged = Partition(Parameters())
-        self._computed = Partition(Parameters())
-        self._differing: dict[str, CallDifference] = {}
-        self._not_folded: set[str] = set()
-        self._lost: set[str] = set()
+        self._result = result
+        self._log = log
+        self._topic_metadata = log.facts
+        self._baseline = Partition(Parameters())
+        self._modified = Partition(Parameters())
+        self._differences: dict[str, CallDifference] = {}
+        self._skipped_calls: set[str] = set()
+        self._calls_missing_input: set[str] = set()
         """Removed from both replays at the end of the current transaction."""
-        self._began_late = False
-        self._unseen = {position for position in change.positions if position.partition == number}
-        self._waiting: tuple[Decision, FoldInput] | None = None
+        self._starts_mid_log = False
+        self._unseen_positions = {position for position in change.positions if position.partition == partition}
+        self._deferred_event: tuple[Decision, FoldInput] | None = None
         """An event that was moved later, held until the replay reaches its new position."""
-        self._early: Decision | None = None
+        self._advanced_decision: Decision | None = None
         """The decision on an event that was moved earlier, held until the replay reaches its original position."""
 
     def run(self) -> None:
-        transactions = _transactions(self._archive, self._number)
+        transactions = _read_transactions(self._log, self._partition_id)
         first = next(transactions, None)
-        history = self._archive.partition(self._number)
-        topics = self._facts.input_topics
+        history = self._log.partition(self._partition_id)
+        topics = self._topic_metadata.input_topics
         inputs = Inputs(history, topics, [history.bounds(topic) for topic in topics])
-        self._walk = Walk(self._number, self._facts, inputs, event_decoders(self._archive.lookup))
-        begins_after = self._archive.partitions[self._number].begins_after
-        if begins_after is None and first is not None and first.decisions[0].seq > 1:
+        self._walk = Walk(self._partition_id, self._topic_metadata, inputs, event_decoders(self._log.lookup))
+        start_checkpoint = self._log.partitions[self._partition_id].begins_after
+        if start_checkpoint is None and first is not None and first.decisions[0].seq > 1:
             # The log is truncated. Skip the first transaction, whose inputs and parameters are only partly known.
-            begins_after = first.checkpoint
+            start_checkpoint = first.checkpoint
             first = next(transactions, None)
-        if begins_after is not None:
-            self._began_late = True
-            self._logged = _begun_after(begins_after)
-            self._computed = _begun_after(begins_after)
-            self._computed.parameters = self._change.of_parameters(self._computed.parameters)
-            inputs.begin_at([position.next_offset for position in begins_after.inputs])
+        if start_checkpoint is not None:
+            self._starts_mid_log = True
+            self._baseline = _partition_from_checkpoint(start_checkpoint)
+            self._modified = _partition_from_checkpoint(start_checkpoint)
+            self._modified.parameters = self._change.of_parameters(self._modified.parameters)
+            inputs.begin_at([position.next_offset for position in start_checkpoint.inputs])
         if first is not None:
             for transaction in chain((first,), transactions):
-                self._transaction(transaction)
-        if self._unseen:
+                self._replay_transaction(transaction)
+        if self._unseen_positions:
             raise UsageError(
-                f"no decision answers {', '.join(map(str, sorted(self._unseen)))}: there is no such record"
+                f"no decision answers {', '.join(map(str, sorted(self._unseen_positions)))}: there is no such record"
             )
-        self._found.differing += self._differing.values()
-        self._found.not_folded += len(self._not_folded)
+        self._result.differing += self._differences.values()
+        self._result.not_folded += len(self._skipped_calls)
 
-    def _transaction(self, transaction: _LoggedTransaction) -> None:
+    def _replay_transaction(self, transaction: _LoggedTransaction) -> None:
         checkpoint = transaction.checkpoint
         if checkpoint is None:
             for decision in transaction.decisions:
-                self._one(decision)
+                self._replay_decision(decision)
             return
-        in_force = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
-        changed = self._change.of_parameters(in_force)
+        logged_parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
+        modified_parameters = self._change.of_parameters(logged_parameters)
         # A checkpoint's parameters apply from the next transaction on, except in the very first one.
-        if self._logged.seq == 0:
-            self._logged.parameters = in_force
-            self._computed.parameters = changed
+        if self._baseline.seq == 0:
+            self._baseline.parameters = logged_parameters
+            self._modified.parameters = modified_parameters
         for decision in transaction.decisions:
-            self._one(decision)
-        for partition, parameters in ((self._logged, in_force), (self._computed, changed)):
+            self._replay_decision(decision)
+        for partition, parameters in ((self._baseline, logged_parameters), (self._modified, modified_parameters)):
             partition.stream_time_ms = checkpoint.stream_time_ms
             partition.end_transaction(checkpoint.stream_time_ms, parameters)
             partition.commit()
-            for call_id in self._lost:
+            for call_id in self._calls_missing_input:
                 partition.calls.pop(call_id, None)
-        self._lost = set()
+        self._calls_missing_input = set()
 
-    def _answer(self, decision: Decision) -> FoldInput | None:
+    def _find_input(self, decision: Decision) -> FoldInput | None:
         """Return the decision's input, or None if it was deleted or erased, or its schema is no longer available."""
         if decision.reason is Reason.REPAIRED:
             # A repair skips deleted records and has no event.
             return None
-        place, answered, _ = self._walk.answer(decision)
-        if place is InputSearch.NOWHERE:
+        status, fold_input, _ = self._walk.answer(decision)
+        if status is InputSearch.NOWHERE:
             # The input may have been written after the end offsets were fetched.
             self._walk.inputs.extend()
-            place, answered, _ = self._walk.answer(decision)
-        if answered is None and place is not InputSearch.DELETED:
-            raise self._contradiction(decision, "it answers a record that does not exist")
-        if is_marked(decision):
+            status, fold_input, _ = self._walk.answer(decision)
+        if fold_input is None and status is not InputSearch.DELETED:
+            raise self._build_mismatch_error(decision, "it answers a record that does not exist")
+        if is_marked_erased(decision):
             return None
-        if answered is None or answered.event is not None or decision.reason is Reason.UNDECODABLE:
-            return answered
-        if unknown_schema(answered.record.value, self._archive.lookup) is not None:
+        if fold_input is None or fold_input.event is not None or decision.reason is Reason.UNDECODABLE:
+            return fold_input
+        if unknown_schema(fold_input.record.value, self._log.lookup) is not None:
             return None
-        return answered
+        return fold_input
 
-    def _one(self, decision: Decision) -> None:
-        answered = self._answer(decision)
+    def _replay_decision(self, decision: Decision) -> None:
+        fold_input = self._find_input(decision)
         change = self._change
-        at = decision.input
-        if not self._admit(decision, answered):
-            self._unseen.discard(Position(at.topic, at.partition, at.offset))
+        input_ref = decision.input
+        if not self._admit(decision, fold_input):
+            self._unseen_positions.discard(Position(input_ref.topic, input_ref.partition, input_ref.offset))
             return
-        assert answered is not None
-        position = Position(at.topic, at.partition, at.offset)
+        assert fold_input is not None
+        position = Position(input_ref.topic, input_ref.partition, input_ref.offset)
         if change.move is not None and position == change.move.before:
-            self._move_here(change.move.what)
-        self._unseen.discard(position)
-        self._fold_logged(decision, answered)
+            self._replay_moved_event(change.move.what)
+        self._unseen_positions.discard(position)
+        self._replay_baseline(decision, fold_input)
         if position in change.without:
             self._compare(decision, None)
         elif change.move is not None and position == change.move.what:
-            if self._early is None:
-                self._waiting = (decision, answered)
+            if self._advanced_decision is None:
+                self._deferred_event = (decision, fold_input)
             else:
-                self._compare(decision, self._early)
+                self._compare(decision, self._advanced_decision)
         else:
-            self._compare(decision, self._decide(answered, decision))
+            self._compare(decision, self._replay_modified(fold_input, decision))
 
-    def _admit(self, decision: Decision, answered: FoldInput | None) -> bool:
+    def _admit(self, decision: Decision, fold_input: FoldInput | None) -> bool:
         """Return whether to replay this event. Calls that cannot be replayed are recorded as skipped."""
         call_id = decision.call_id
         change = self._change
         if is_about_ledger(decision) or change.call_id not in (None, call_id):
             return False
-        if answered is None and not decision.call_seq:
+        if fold_input is None and not decision.call_seq:
             return False  # it concerns no call
-        if answered is None:
-            self._lost.add(call_id)
-        elif call_id in self._lost:
+        if fold_input is None:
+            self._calls_missing_input.add(call_id)
+        elif call_id in self._calls_missing_input:
             pass
-        elif decision.call_seq < 2 or call_id in self._logged.calls:
+        elif decision.call_seq < 2 or call_id in self._baseline.calls:
             return True
-        elif not self._began_late and call_id not in self._not_folded:
-            raise self._contradiction(decision, f"call_seq {decision.call_seq} of a call that never opened")
-        self._not_folded.add(call_id)
+        elif not self._starts_mid_log and call_id not in self._skipped_calls:
+            raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
+        self._skipped_calls.add(call_id)
         return False
 
-    def _fold_logged(self, decision: Decision, answered: FoldInput) -> None:
+    def _replay_baseline(self, decision: Decision, fold_input: FoldInput) -> None:
         """Replay the event unchanged. Raises LogError if the result differs from the logged decision."""
-        self._logged.seq = decision.seq - 1
-        again = answered.fold_again(self._logged, decision)
-        if again != decision:
-            differing = first_difference(_FIELDS, decision, again)
-            raise self._contradiction(
+        self._baseline.seq = decision.seq - 1
+        replayed = fold_input.fold_again(self._baseline, decision)
+        if replayed != decision:
+            diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
+            raise self._build_mismatch_error(
                 decision,
-                f"{differing.field}: the log says {differing.logged}, the fold {differing.computed}, so the "
+                f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}, so the "
                 "change cannot be calculated",
             )
-        self._found.decisions += 1
-        self._found.calls += decision.call_seq == 1
-        _count(self._found.logged, decision)
+        self._result.decisions += 1
+        self._result.calls += decision.call_seq == 1
+        _add_to_totals(self._result.logged, decision)
 
-    def _decide(self, answered: FoldInput, logged: Decision | None) -> Decision:
+    def _replay_modified(self, fold_input: FoldInput, logged: Decision | None) -> Decision:
         """Replay the event with the change. `logged` is None for an event moved ahead of its logged decision."""
-        event = answered.event
-        record = answered.record
+        event = fold_input.event
+        record = fold_input.record
         event_id = "" if event is None else event.event_id
-        topic = self._facts.input_topics[answered.number]
-        at = Input(topic, self._number, record.offset, record.timestamp_ms, event_id)
+        topic = self._topic_metadata.input_topics[fold_input.number]
+        input_ref = Input(topic, self._partition_id, record.offset, record.timestamp_ms, event_id)
         if isinstance(event, ToolCall):
-            event = self._change.of_call(event, record.offset, self._computed.calls.get(event.call_id))
-        asked = event, record.key, answered.call_id, answered.in_its_partition, at
-        decision = self._computed.decide(*asked) if logged is None else self._computed.decide_again(logged, *asked)
-        _count(self._found.computed, decision)
+            event = self._change.of_call(event, record.offset, self._modified.calls.get(event.call_id))
+        fold_args = event, record.key, fold_input.call_id, fold_input.in_its_partition, input_ref
+        decision = (
+            self._modified.decide(*fold_args) if logged is None else self._modified.decide_again(logged, *fold_args)
+        )
+        _add_to_totals(self._result.computed, decision)
         return decision
 
-    def _move_here(self, what: Position) -> None:
+    def _replay_moved_event(self, moved: Position) -> None:
         """Decide the moved event at its new position, reading ahead if it has not been seen yet."""
-        if self._waiting is not None:
-            decision, answered = self._waiting
-            self._waiting = None
-            self._compare(decision, self._decide(answered, decision))
-        elif what in self._unseen:
-            early = self._walk.look_up(what.topic, what.offset)
-            if early is None:
-                raise UsageError(f"there is no record at {what}")
-            self._early = self._decide(early, None)
+        if self._deferred_event is not None:
+            decision, fold_input = self._deferred_event
+            self._deferred_event = None
+            self._compare(decision, self._replay_modified(fold_input, decision))
+        elif moved in self._unseen_positions:
+            moved_input = self._walk.look_up(moved.topic, moved.offset)
+            if moved_input is None:
+                raise UsageError(f"there is no record at {moved}")
+            self._advanced_decision = self._replay_modified(moved_input, None)
 
     def _compare(self, logged: Decision, computed: Decision | None) -> None:
-        ours = _judgement(logged)
-        theirs = None
+        baseline = _to_judgement(logged)
+        modified = None
         if computed is not None:
-            theirs = _judgement(computed)
-        call = self._differing.get(logged.call_id)
-        if ours != theirs:
+            modified = _to_judgement(computed)
+        call = self._differences.get(logged.call_id)
+        if baseline != modified:
             if call is None:
-                call = self._differing[logged.call_id] = CallDifference(self._number, logged.call_id, logged.seq)
+                call = self._differences[logged.call_id] = CallDifference(
+                    self._partition_id, logged.call_id, logged.seq
+                )
             call.count += 1
-            if len(call.differing) < TOLD_OF_A_CALL:
-                call.differing.append(_differing(logged, ours, theirs))
+            if len(call.differing) < MAX_DIFFERENCES_PER_CALL:
+                call.differing.append(_build_difference(logged, baseline, modified))
         if call is not None:
-            call.logged_end = _end(self._logged.calls.get(logged.call_id))
-            call.computed_end = _end(self._computed.calls.get(logged.call_id))
+            call.logged_end = _to_final_state(self._baseline.calls.get(logged.call_id))
+            call.computed_end = _to_final_state(self._modified.calls.get(logged.call_id))
 
-    def _contradiction(self, decision: Decision, why: str) -> LogError:
-        at = decision.input
+    def _build_mismatch_error(self, decision: Decision, reason: str) -> LogError:
+        input_ref = decision.input
         return LogError(
-            f"{self._facts.decisions_topic}[{self._number}] seq {decision.seq} (input {at.topic}@{at.offset}, call "
-            f"{decision.call_id!r}): {why}. `epochfence audit verify` shows more"
+            f"{self._topic_metadata.decisions_topic}[{self._partition_id}] seq {decision.seq} (input {input_ref.topic}@{input_ref.offset}, call "
+            f"{decision.call_id!r}): {reason}. `epochfence audit verify` shows more"
         )
 
 
-def _differing(logged: Decision, ours: Judgement, theirs: Judgement | None) -> Differing:
+def _build_difference(logged: Decision, baseline: Judgement, modified: Judgement | None) -> Differing:
     position = Position(logged.input.topic, logged.input.partition, logged.input.offset)
-    return Differing(logged.seq, position, logged.event, logged.epoch, logged.outcome or logged.cause, ours, theirs)
+    return Differing(
+        logged.seq, position, logged.event, logged.epoch, logged.outcome or logged.cause, baseline, modified
+    )
 
 
-def _judgement(decision: Decision) -> Judgement:
+def _to_judgement(decision: Decision) -> Judgement:
     dispatch = decision.dispatch
     return Judgement(
         decision.verdict,
@@ -579,7 +585,7 @@ def _judgement(decision: Decision) -> Judgement:
     )
 
 
-def _end(record: CallRecord | None) -> LoggedEnd | None:
+def _to_final_state(record: CallRecord | None) -> LoggedEnd | None:
     if record is None:
         return None
     return LoggedEnd(
@@ -592,7 +598,7 @@ def _end(record: CallRecord | None) -> LoggedEnd | None:
     )
 
 
-def _count(totals: Totals, decision: Decision) -> None:
+def _add_to_totals(totals: Totals, decision: Decision) -> None:
     totals[str(decision.verdict)] += 1
     if decision.dispatch is not None:
         totals[f"DISPATCH {decision.dispatch.action}"] += 1

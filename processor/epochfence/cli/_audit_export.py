@@ -10,8 +10,8 @@ from rich.console import Console
 
 from epochfence.audit.export import export as export_topics
 from epochfence.audit.export_manifest import Manifest, RequestedRange
-from epochfence.audit.import_targets import import_advice
-from epochfence.audit.render.report_sections import asked_for
+from epochfence.audit.import_targets import iter_import_warnings
+from epochfence.audit.render.report_sections import format_range_suffix
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_stray_records
 from epochfence.cli._lines import Lines
@@ -68,11 +68,11 @@ def export(
         manifest = export_topics(archive, directory, asked, progress, unknown_schemas.add)
     lines = Lines()
     if not any(file.records for file in manifest.files if file.topic == DECISIONS):
-        lines.text(f"nothing was decided in this range{asked_for(times)}")
+        lines.text(f"nothing was decided in this range{format_range_suffix(times)}")
     for line in _summary(directory, manifest):
         lines.text(line)
     lines.flush()
-    for advice in import_advice(directory, manifest, unknown_schemas):
+    for advice in iter_import_warnings(directory, manifest, unknown_schemas):
         notify(advice)
     warn_of_stray_records(archive)
 

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from epochfence.audit import search
-from epochfence.audit.archive import Archive, lacking
-from epochfence.audit.outcome_counts import Wanted
+from epochfence.audit.archive import Archive, describe_missing_data
+from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.call_view.states import state_named
@@ -49,7 +49,7 @@ def find(
     anywhere: Annotated[bool, typer.Option("--anywhere", help="Also find TEXT inside longer words.")] = False,
     limit: Annotated[
         int, typer.Option(min=1, max=100_000, metavar="N", help="Print the newest N calls.")
-    ] = search.MOST,
+    ] = search.DEFAULT_LIMIT,
     as_json: AsJson = False,
     from_dir: FromDir = None,
     bootstrap_servers: BootstrapServers = None,
@@ -69,25 +69,27 @@ def find(
 
     Exits with 1 if nothing matches.
     """
-    wanted = Wanted(tool, None if outcome is None else state_named(outcome), unanswered, finished, unresolved)
+    wanted = OutcomeFilter(tool, None if outcome is None else state_named(outcome), unanswered, finished, unresolved)
     within = time_range(since, until)
     if text is not None and not text.strip():
         raise UsageError("TEXT is empty")
-    if text is None and wanted == Wanted() and within == ALL_TIME:
+    if text is None and wanted == OutcomeFilter() and within == ALL_TIME:
         raise UsageError(
             "give a text, or choose calls by --tool, --outcome, --unresolved, --unanswered, --finished, "
             "--since or --until"
         )
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    result = search.find(archive, (text or "").strip(), wanted, within, most=limit, anywhere=anywhere)
-    print_stories(result.stories, log_options(bootstrap_servers, prefix), as_json=as_json)
-    if result.within_words:
-        notify(f"{result.within_words:,} more with the text inside a longer word or number: --anywhere includes them")
-    if result.calls > len(result.stories):
-        notify(f"these are the newest {len(result.stories):,} of {result.calls:,} calls: --limit prints more")
-    call_ids = {story.call_id for story in result.stories}
+    result = search.find_calls(archive, (text or "").strip(), wanted, within, limit=limit, anywhere=anywhere)
+    print_stories(result.summaries, log_options(bootstrap_servers, prefix), as_json=as_json)
+    if result.partial_matches:
+        notify(
+            f"{result.partial_matches:,} more with the text inside a longer word or number: --anywhere includes them"
+        )
+    if result.total > len(result.summaries):
+        notify(f"these are the newest {len(result.summaries):,} of {result.total:,} calls: --limit prints more")
+    call_ids = {story.call_id for story in result.summaries}
     warn_of_rejected_successes(archive, log_options(bootstrap_servers, prefix), call_ids)
-    _end(archive, within, result.stories, "no call fits")
+    _end(archive, within, result.summaries, "no call fits")
 
 
 def conversation(
@@ -115,7 +117,7 @@ def conversation(
 
 def _end(archive: Archive, within: TimeRange, stories: list[Story], nothing: str, hint: str = "") -> None:
     """Warn if part of the log is missing, then count the calls by state. Raises EpochfenceError if there are none."""
-    lacks = lacking(archive, archive.partitions, within)
+    lacks = describe_missing_data(archive, archive.partitions, within)
     if lacks:
         notify(f"only a part of the log was searched: {'; '.join(lacks)}")
     if not stories:

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.rejected_inputs import named, newest_of, ranges_in, strays_of
+from epochfence.audit.rejected_inputs import fetch_offset_ranges, fetch_strays, format_call_ids, limit_to_newest
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.cli import _log_options
 from epochfence.cli._lines import Lines, to_copy
@@ -54,18 +54,18 @@ def rejected(
         raise UsageError("choose one of --json and --results")
     within = time_range(since, until)
     archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    found = read_rejections(archive, ranges_in(archive, within))
+    found = read_rejections(archive, fetch_offset_ranges(archive, within))
     lines = Lines()
     if results:
         for success in found.successes:
-            if success.state is EffectState.MAY_STAND:
+            if success.state is EffectState.MAY_EXIST:
                 lines.json(json.dumps({"type": "result", **to_json(success.result)}).encode() + b"\n")
         return
-    warnings = [warning for _, warning in found.warnings(log_options(bootstrap_servers, prefix))]
+    warnings = [warning for _, warning in found.format_warnings(log_options(bootstrap_servers, prefix))]
     if as_json:
         lines.json(json.dumps(found.to_json()).encode() + b"\n")
     else:
-        calls = [f"  {each.state:<12}  {named([each.result.call_id])}" for each in found.successes]
+        calls = [f"  {each.state:<12}  {format_call_ids([each.result.call_id])}" for each in found.successes]
         heading = ["The effects of rejected successes:"] if calls else []
         for line in [*map(str, found.groups.values()), *heading, *calls, *warnings] or ["no input was rejected"]:
             lines.text(to_copy(line))
@@ -77,15 +77,17 @@ def warn_of_rejected_successes(archive: Archive, options: str, call_ids: Collect
     """Warn about recently rejected successful results, since the outcomes shown for their calls may be wrong."""
     # The calling subcommand reports a corrupt log or an unsupported rules version itself.
     with suppress(LogError, UsageError):
-        found = read_rejections(archive, newest_of(ranges_in(archive), _OFFSETS_FOR_A_WARNING), call_ids)
-        for state, warning in found.warnings(options):
-            if state is EffectState.MAY_STAND:
+        found = read_rejections(
+            archive, limit_to_newest(fetch_offset_ranges(archive), _OFFSETS_FOR_A_WARNING), call_ids
+        )
+        for state, warning in found.format_warnings(options):
+            if state is EffectState.MAY_EXIST:
                 notify(warning)
 
 
 def warn_of_stray_records(archive: Archive) -> None:
     """Warn about records in partitions beyond the log's pinned partition count."""
-    places = ", ".join(f"{stray.topic}[{stray.partition}]" for stray in strays_of(archive))
+    places = ", ".join(f"{stray.topic}[{stray.partition}]" for stray in fetch_strays(archive))
     if places:
         notify(
             f"the records in {places} are left out, because the log has only {archive.facts.partition_count} "

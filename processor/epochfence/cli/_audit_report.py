@@ -8,7 +8,7 @@ import typer
 from rich.table import Table
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.rejected_inputs import ranges_in, strays_of
+from epochfence.audit.rejected_inputs import fetch_offset_ranges, fetch_strays
 from epochfence.audit.rejected_successes import Rejections, read_rejections
 from epochfence.audit.render.report import write_pages
 from epochfence.audit.report import (
@@ -85,7 +85,7 @@ def report(
     lines = Lines()
     log = log_options(bootstrap_servers, prefix)
     rejections = _rejections(archive, made, within)
-    warnings = [warning for _, warning in rejections.warnings(log)] + list(map(str, rejections.groups.values()))
+    warnings = [warning for _, warning in rejections.format_warnings(log)] + list(map(str, rejections.groups.values()))
     if html_file is not None:
         count = write_pages(archive, made, html_file, timelines, log, bodies=not no_bodies, warnings=warnings)
         notify(f"wrote {html_file}, and the timelines of {count} calls")
@@ -110,10 +110,10 @@ def _rejections(archive: Archive, made: Report, within: TimeRange) -> Rejections
     log's pinned count, are always read.
     """
     has_faults = any(reason in SENDER_FAULTS for _, reason in made.decided)
-    if not has_faults and not strays_of(archive):
+    if not has_faults and not fetch_strays(archive):
         return Rejections()
     skipped = archive.partitions.keys() - set(made.partitions if has_faults else ())
-    ranges = ranges_in(archive, within)
+    ranges = fetch_offset_ranges(archive, within)
     return read_rejections(archive, {place: bounds for place, bounds in ranges.items() if place[1] not in skipped})
 
 

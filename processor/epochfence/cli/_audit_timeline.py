@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.render.mermaid import mermaid_diagram
+from epochfence.audit.render.mermaid import render_mermaid
 from epochfence.audit.render.timeline import page
 from epochfence.audit.time_ranges import ALL_TIME
-from epochfence.audit.timeline import read_timeline, reads_all
+from epochfence.audit.timeline import covers_full_history, read_timeline
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_rejected_successes
 from epochfence.cli._lines import Lines
@@ -60,7 +60,7 @@ def timeline(
     history = read_timeline(archive, call_id, within)
     if history is None:
         where = " in this range" if within != ALL_TIME else " in the part of the log that is here"
-        if reads_all(archive, call_id, within):
+        if covers_full_history(archive, call_id, within):
             where = ""
         raise EpochfenceError(
             f"there is no decision about call {call_id!r}{where}. Only its own partition was read: "
@@ -74,7 +74,7 @@ def timeline(
     elif as_json:
         lines.json(json.dumps(history.to_json(), ensure_ascii=False).encode() + b"\n")
     elif as_mermaid:
-        lines.text(mermaid_diagram(history).rstrip("\n"))
+        lines.text(render_mermaid(history).rstrip("\n"))
     else:
         for line in timeline_lines(history):
             lines.text(line)

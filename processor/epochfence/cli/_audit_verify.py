@@ -14,7 +14,7 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
-from epochfence.audit.verify import prove, prove_in
+from epochfence.audit.verify import prove, verify_in_parallel
 from epochfence.audit.verify_findings import CLAIMS, Finding, FindingKind, Proof
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_rejected_successes, warn_of_stray_records
@@ -64,7 +64,7 @@ def verify(
     with _progress(len(numbers)) as progress:
         if workers > 1 and len(numbers) > 1:
             again = partial(_log_options.open_archive, bootstrap_servers, prefix, from_dir)
-            proof = prove_in(workers, archive, again, numbers, progress)
+            proof = verify_in_parallel(workers, archive, again, numbers, progress)
         else:
             spare_the_collector()
             proof = prove(archive, numbers, at_rest=False, progress=progress)

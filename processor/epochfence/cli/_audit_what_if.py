@@ -14,9 +14,9 @@ from rich import box
 from rich.table import Table
 
 from epochfence.audit.last_writer import LastWriterCall, LastWriterWins, last_writer_wins
-from epochfence.audit.report import verdict_and_reason
+from epochfence.audit.report import format_verdict
 from epochfence.audit.what_if import (
-    LIMIT,
+    CAVEAT,
     CallDifference,
     Change,
     Differing,
@@ -157,7 +157,7 @@ def what_if_parts(result: WhatIf) -> Iterator[Table | str]:
         yield from _call(call)
     yield from _more(len(result.differing))
     yield ""
-    yield from _wrapped(LIMIT)
+    yield from _wrapped(CAVEAT)
 
 
 def last_writer_parts(result: LastWriterWins) -> Iterator[Table | str]:
@@ -173,7 +173,7 @@ def last_writer_parts(result: LastWriterWins) -> Iterator[Table | str]:
         yield from _last_writer_call(call)
     yield from _more(len(result.differing))
     yield ""
-    yield from _wrapped(LIMIT)
+    yield from _wrapped(CAVEAT)
 
 
 def _totals(result: WhatIf) -> Table:
@@ -211,7 +211,7 @@ def _differing(differing: Differing) -> Iterator[str]:
 
 
 def _judgement(judgement: Judgement) -> str:
-    told = [verdict_and_reason(judgement.verdict, judgement.reason)]
+    told = [format_verdict(judgement.verdict, judgement.reason)]
     if judgement.status is not None:
         told.append(f"{judgement.status} in epoch {judgement.live_epoch}")
     if judgement.dispatched is not None:
@@ -235,7 +235,7 @@ def _end(end: LoggedEnd | None) -> str:
 def _last_writer_call(call: LastWriterCall) -> Iterator[str]:
     yield f"call {cropped(call.call_id, _ID_CELLS)}, partition {call.partition}, ghost writes: {call.count:,}"
     for ghost in call.ghosts:
-        decided = verdict_and_reason(ghost.verdict, ghost.reason)
+        decided = format_verdict(ghost.verdict, ghost.reason)
         position = cropped(str(ghost.position), _ID_CELLS)
         yield f"  seq {ghost.seq}  {position}  here {decided} at {moment(ghost.timestamp_ms)}"
     if call.count > len(call.ghosts):

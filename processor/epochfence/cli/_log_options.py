@@ -13,11 +13,11 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.archive import Archive, archive_of
-from epochfence.audit.escalated_calls import tools_without_undo
-from epochfence.audit.export_reading import open_export, with_its_archive
-from epochfence.audit.search import require_known_tool, tools_in
-from epochfence.audit.time_ranges import TIME_FORMS, TimeRange, parse_time_ms
+from epochfence.audit.archive import Archive, open_source_log
+from epochfence.audit.escalated_calls import find_tools_without_undo
+from epochfence.audit.export_reading import attach_archive, open_export
+from epochfence.audit.search import read_tool_names, require_known_tool
+from epochfence.audit.time_ranges import TIME_FORMATS_HELP, TimeRange, parse_time_ms
 from epochfence.broker import find_log
 from epochfence.errors import AccessError, EpochfenceError, UsageError
 from epochfence.log.choice import options_of
@@ -41,7 +41,7 @@ Since = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
-        help=f"Start of the range, by the broker's clock: {TIME_FORMS}.",
+        help=f"Start of the range, by the broker's clock: {TIME_FORMATS_HELP}.",
     ),
 ]
 Until = Annotated[str | None, typer.Option(metavar="TIME", help="End of the range, in the same forms.")]
@@ -100,7 +100,7 @@ def require_tool(name: str, seen: Collection[str], bootstrap_servers: str | None
     if any(is_named(tool, name) for tool in seen):
         return
     with suppress(AccessError):
-        seen = {*seen, *tools_in(open_cluster(bootstrap_servers, prefix))}
+        seen = {*seen, *read_tool_names(open_cluster(bootstrap_servers, prefix))}
     require_known_tool(name, seen)
 
 
@@ -122,7 +122,7 @@ def open_cluster(bootstrap_servers: str | None, prefix: str | None) -> Archive:
     else:
         # librdkafka emits its own log messages, so setup cannot be deferred.
         configure_logs()
-    return with_its_archive(archive_of(settings, address))
+    return attach_archive(open_source_log(settings, address))
 
 
 def without_undo(records: Iterable[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
@@ -134,6 +134,6 @@ def without_undo(records: Iterable[CallRecord], bootstrap_servers: str | None, p
 def without_undo_at(calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
     """Like `fetch_tools_without_undo`, for (tool, call_id, any timestamp in the call's lifetime) tuples."""
     try:
-        return tools_without_undo(open_cluster(bootstrap_servers, prefix), calls)
+        return find_tools_without_undo(open_cluster(bootstrap_servers, prefix), calls)
     except EpochfenceError:
         return set()

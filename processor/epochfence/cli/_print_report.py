@@ -12,10 +12,10 @@ from rich.table import Table
 from rich.text import Text
 
 from epochfence.audit.outcome_counts import Group
-from epochfence.audit.render.report_sections import ReportSections, report_sections
+from epochfence.audit.render.report_sections import ReportSections, build_report_sections
 from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import Buckets, Report
-from epochfence.audit.time_ranges import duration_words
+from epochfence.audit.time_ranges import format_duration
 from epochfence.cli._lines import LINE_CELLS, STATE_STYLES, cropped, moment, room, to_copy
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
@@ -39,7 +39,7 @@ def report_parts(report: Report, source: str = "", log: str = "", *, calls: bool
     Suggested `audit` commands get `source_options`, which may select an export. Suggested `resolve` commands get
     `live_options`. `list_calls` adds the tables of individual calls.
     """
-    sections = report_sections(report, _CALLS, log)
+    sections = build_report_sections(report, _CALLS, log)
     yield from _may_stand(sections)
     yield from wrap(printable(f"{report.log_name}: {sections.range}"), room())
     if not report.decisions:
@@ -118,7 +118,7 @@ def _over_time(over_time: Buckets) -> Iterator[str]:
     buckets = list(over_time)
     # Merge adjacent buckets until the sparkline fits. -(-a // b) is ceiling division.
     together = -(-len(buckets) // max(1, room() - _BESIDE_A_SPARKLINE))
-    yield f"from {moment(buckets[0].start_ms)}, {duration_words(together * over_time.width_ms)} for each column:"
+    yield f"from {moment(buckets[0].start_ms)}, {format_duration(together * over_time.width_ms)} for each column:"
     for name, verdicts in (("decisions", set(Verdict)), ("fences", {Verdict.FENCE}), ("rejections", {Verdict.REJECT})):
         counts = [sum(n for (verdict, _), n in bucket.counts.items() if verdict in verdicts) for bucket in buckets]
         columns = [sum(counts[start : start + together]) for start in range(0, len(counts), together)]

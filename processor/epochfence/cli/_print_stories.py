@@ -8,7 +8,7 @@ from shutil import get_terminal_size
 from rich.cells import cell_len
 from rich.text import Text
 
-from epochfence.audit.render.sections import FieldKind, story_fields
+from epochfence.audit.render.sections import FieldKind, iter_summary_fields
 from epochfence.cli._lines import STATE_STYLES, Lines, cropped, moment, to_copy
 from epochfence.stories import Story
 from epochfence.stories.bodies import as_text
@@ -38,7 +38,7 @@ def print_stories(stories: Iterable[Story], log_options: str, *, as_json: bool, 
 def fact_lines(story: Story, *, conversation: bool = True, whole: bool = False) -> Iterator[Text]:
     """Yield the conversation, labels, arguments and result. `detailed` adds the tool and key, and truncates less."""
     cells = _WHOLE_CELLS if whole else _LISTED_CELLS
-    for name, value, kind in story_fields(story, whole=whole, conversation=conversation):
+    for name, value, kind in iter_summary_fields(story, whole=whole, conversation=conversation):
         text = cropped(as_text(value)[: cells + 1], cells) if kind is FieldKind.BODY else value
         if text:
             yield _fact(name, text)

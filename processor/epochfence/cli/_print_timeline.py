@@ -10,8 +10,8 @@ from dataclasses import replace
 from rich.cells import cell_len
 from rich.text import Text
 
-from epochfence.audit.render.decision_sentences import released
-from epochfence.audit.render.timeline_sections import MomentRow, moment_rows, shown_range
+from epochfence.audit.render.decision_sentences import format_dispatch
+from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows, describe_timeline_range
 from epochfence.audit.timeline import Timeline
 from epochfence.cli._lines import STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, cropped, moment, room
 from epochfence.cli._print_stories import fact_lines, step_lines
@@ -42,9 +42,9 @@ def timeline_lines(timeline: Timeline) -> Iterator[Text]:
     known = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {stands}{unsettled}"
     fits = cell_len(call) + 2 + cell_len(known) <= room()
     yield from map(Text, [f"{call}, {known}"] if fits else [call, known])
-    for part in filter(None, (shown_range(timeline), timeline.lacks)):
+    for part in filter(None, (describe_timeline_range(timeline), timeline.lacks)):
         yield Text(f"in part: {part}")
-    for row in moment_rows(timeline):
+    for row in build_moment_rows(timeline):
         yield from _moment(row)
 
 
@@ -72,7 +72,7 @@ def _moment(row: MomentRow) -> Iterator[Text]:
             idempotency_key=cropped(sent.idempotency_key, _TO_COPY),
             runner=None if sent.runner is None else cropped(sent.runner, _FOREIGN),
         )
-        yield from _field("released", released(shown))
+        yield from _field("released", format_dispatch(shown))
     if decision.status is not None:
         alarm = ", unsettled" if decision.unsettled else ""
         style = UNSETTLED_STYLE if decision.unsettled else STATUS_STYLES.get(Status(decision.status), "")

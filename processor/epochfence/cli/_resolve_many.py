@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import typer
 
-from epochfence.audit.render.decision_sentences import only_flagged, standing_effects
+from epochfence.audit.render.decision_sentences import format_manual_undo_advice, format_outstanding_effects
 from epochfence.cli._lines import Lines, to_copy
 from epochfence.cli._log_options import log_options, open_cluster, require_tool
 from epochfence.cli._print_table import call_cells, call_json, header
@@ -192,7 +192,7 @@ def _sum_up(resolved: ResolvedCalls, goal: State, undoless_tools: set[str], undo
     """Report how many calls reached the target state. If any did not, explain why and exit with 1."""
     notify(f"{resolved.closed:,} of {resolved.chosen:,} calls are {goal}")
     if resolved.flagged:
-        notify(only_flagged(resolved.flagged))
+        notify(format_manual_undo_advice(resolved.flagged))
     if resolved.waiting and undoless_tools:
         notify(_no_undo(undoless_tools))
     if resolved.waiting > undoless_calls:
@@ -264,7 +264,7 @@ def _show(selection: Selection, request: Request, undoless_tools: set[str], comm
 
 
 def _print_calls(lines: Lines, calls: list[EscalatedCall], resolution: Resolution, undoless_tools: set[str]) -> None:
-    lines.text(standing_effects(Counter(call.record.tool for call in calls)))
+    lines.text(format_outstanding_effects(Counter(call.record.tool for call in calls)))
     lines.make_room_for(call.record.call_id for call in calls[:_SHOWN])
     lines.row(header())
     for call in calls[:_SHOWN]:
@@ -276,7 +276,7 @@ def _print_calls(lines: Lines, calls: list[EscalatedCall], resolution: Resolutio
         lines.text(printable(f"{group.calls:,} with {options}, such as: {cause_text(group.oldest)}"))
     flagged = sum(not call.record.may_stand for call in calls)
     if flagged:
-        lines.text(only_flagged(flagged))
+        lines.text(format_manual_undo_advice(flagged))
     if undoless_tools:
         lines.text(_no_undo(undoless_tools))
     if resolution is Resolution.DONE:

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.time_ranges import parse_duration_ms, when
+from epochfence.audit.time_ranges import format_timestamp, parse_duration_ms
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import progress_shown
 from epochfence.clients.journal.file import FileJournal
@@ -104,7 +104,7 @@ def archive(
 
 
 def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodies: bool) -> Iterator[str]:
-    what = f"{done.decisions:,} decisions and their events from before {when(max(0, done.before_ms))} in {directory}"
+    what = f"{done.decisions:,} decisions and their events from before {format_timestamp(max(0, done.before_ms))} in {directory}"
     if is_applied:
         yield f"archived {what}"
     else:

@@ -146,12 +146,15 @@ def _offsets(since: str | None, bootstrap_servers: str | None, prefix: str | Non
     """Return each partition's first offset at or after --since."""
     if since is None:
         return {}
-    from epochfence.audit.time_ranges import offset_at
+    from epochfence.audit.time_ranges import fetch_offset_for_time
     from epochfence.cli._log_options import open_cluster, time_range
 
     since_ms = time_range(since, None).since_ms or 0
     archive = open_cluster(bootstrap_servers, prefix)
-    return {n: offset_at(archive.partition(n), archive.facts.decisions_topic, since_ms) for n in archive.partitions}
+    return {
+        n: fetch_offset_for_time(archive.partition(n), archive.facts.decisions_topic, since_ms)
+        for n in archive.partitions
+    }
 
 
 def _of_tool(listed: Iterable[CommittedDecision], tool: str | None) -> Iterator[CommittedDecision]:

@@ -13,7 +13,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.render.decision_sentences import sentence
+from epochfence.audit.render.decision_sentences import explain_decision
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli._lines import Lines
 from epochfence.cli._log_options import Since, Until, log_options, time_range, without_undo_at
@@ -197,7 +197,7 @@ def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
     if as_json:
         Lines().json(write_decision(decision))
     else:
-        Lines().text(printable(f"partition {committed.partition} seq {decision.seq}: {sentence(decision)}"))
+        Lines().text(printable(f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}"))
 
 
 def _warn_of_open_undo(call_id: str, undoless_tools: set[str], log: str) -> None:

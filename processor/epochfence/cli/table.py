@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.render.decision_sentences import alarm
+from epochfence.audit.render.decision_sentences import format_alert
 from epochfence.broker import find_log
 from epochfence.call_view.states import state_named
 from epochfence.cli._lines import (
@@ -97,4 +97,4 @@ def _alarm(records: list[CallRecord], bootstrap_servers: str | None, prefix: str
     # Flagged calls cannot be undone by `resolve`, because rules version 1 dropped their arguments.
     flagged = Counter[str | None](record.tool for record in records if not record.may_stand)
     undoless_tools = without_undo(records, bootstrap_servers, prefix)
-    return alarm(tools, flagged, undoless_tools, log_options(bootstrap_servers, prefix))
+    return format_alert(tools, flagged, undoless_tools, log_options(bootstrap_servers, prefix))

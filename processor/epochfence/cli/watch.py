@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.escalated_calls import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.cli._lines import Lines, to_copy
 from epochfence.cli._log_options import log_options_for_any_folder, open_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
@@ -89,7 +89,7 @@ def watch(
         lines.flush()
 
     archive = open_cluster(bootstrap_servers, prefix)
-    waiting = CallsNeedingAPerson(archive)
+    waiting = EscalatedCalls(archive)
     alarms = Alarms(
         waiting, [print_line, *receivers], state, notify, all_clear=all_clear, rejections=RejectionWatch(archive)
     )

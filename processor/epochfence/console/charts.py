@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from itertools import count
 from typing import NamedTuple
 
-from epochfence.audit.render.report_charts import Chart, outcome_chart
-from epochfence.audit.report import WIDTHS_MS
+from epochfence.audit.render.report_charts import Chart, build_outcome_chart
+from epochfence.audit.report import BUCKET_WIDTHS_MS
 from epochfence.stories import State
 
 _MAX_BARS = 150
@@ -40,8 +40,8 @@ class TimeChart(NamedTuple):
 
 def interval_ms(span_ms: int, max_intervals: int, at_least_ms: int = _MIN_WIDTH_MS) -> int:
     """Return the shortest round interval that divides the span into fewer than `max_intervals` parts."""
-    fitting = (width for width in WIDTHS_MS if width >= at_least_ms and span_ms < width * max_intervals)
-    return next(fitting, WIDTHS_MS[-1])
+    fitting = (width for width in BUCKET_WIDTHS_MS if width >= at_least_ms and span_ms < width * max_intervals)
+    return next(fitting, BUCKET_WIDTHS_MS[-1])
 
 
 def time_charts(buckets: Mapping[int, Counter[State]], bucket_ms: int, since_ms: int, now_ms: int) -> list[TimeChart]:
@@ -78,7 +78,7 @@ def _time_chart(
     for start_ms, counts in buckets.items():
         bars[start_ms - start_ms % bar_ms].update(counts)
     starts_ms = range(first_ms - first_ms % bar_ms, last_ms + 1, bar_ms)
-    chart = next(outcome_chart(about, states, bars, starts_ms), None)
+    chart = next(build_outcome_chart(about, states, bars, starts_ms), None)
     if chart is None:
         return None
     return TimeChart(chart, bar_ms, _ticks(starts_ms[0], len(starts_ms) * bar_ms))

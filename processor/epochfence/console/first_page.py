@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.escalated_calls import CallsNeedingAPerson, NewDecisions
-from epochfence.audit.outcome_counts import Group, Overview
-from epochfence.audit.time_ranges import offset_at
+from epochfence.audit.escalated_calls import DecisionTailer, EscalatedCalls
+from epochfence.audit.outcome_counts import CallIndex, Group
+from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.console.charts import interval_ms
 from epochfence.console.groups import EscalatedGroup, group_escalated, merge_other_problems
 from epochfence.errors import EpochfenceError
@@ -110,10 +110,10 @@ class LogFollower:
 
     def _follow_waiting(self) -> None:
         """Poll the escalated calls until the follower is closed."""
-        waiting = CallsNeedingAPerson(self._open_archive())
+        waiting = EscalatedCalls(self._open_archive())
         while True:
             waiting.refresh()
-            stories = waiting.stories
+            stories = waiting.summaries
             if stories != self._waiting[0]:
                 self._waiting = stories, group_escalated(stories)
             self._read_at_s = time.monotonic()
@@ -127,26 +127,33 @@ class LogFollower:
         archive = self._open_archive()
         since_ms = max(0, wall_clock_ms() - self.window_ms)
         topic = archive.facts.decisions_topic
-        new = NewDecisions(archive, {n: offset_at(archive.partition(n), topic, since_ms) for n in archive.partitions})
+        new = DecisionTailer(
+            archive, {n: fetch_offset_for_time(archive.partition(n), topic, since_ms) for n in archive.partitions}
+        )
         counted_at_s = float("-inf")
         pause_s = 0.0
-        with Overview() as overview:
+        with CallIndex() as overview:
             while not self._over.wait(pause_s):
                 has_changed = time.monotonic() - counted_at_s > _FORGET_EVERY_S
                 for decision in new.read():
-                    overview.take(decision)
+                    overview.add(decision)
                     has_changed = True
                     if self._over.is_set():
                         return
                 began_s = time.monotonic()
                 if has_changed:
-                    overview.forget(wall_clock_ms() - self.window_ms)
+                    overview.evict(wall_clock_ms() - self.window_ms)
                     self._counts = _counts_of(overview)
                     counted_at_s = began_s
                 self._errors.pop("_follow_counts", None)
                 pause_s = max(_LOOK_EVERY_S, _COST_FACTOR * (time.monotonic() - began_s))
 
 
-def _counts_of(overview: Overview) -> Counts:
+def _counts_of(overview: CallIndex) -> Counts:
     width_ms = interval_ms(overview.span_ms(), _MAX_BUCKETS)
-    return Counts(overview.by_tool(), overview.over_time(width_ms), width_ms, merge_other_problems(overview.groups()))
+    return Counts(
+        overview.count_by_tool(),
+        overview.count_over_time(width_ms),
+        width_ms,
+        merge_other_problems(overview.count_by_reason()),
+    )

@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.outcome_counts import Wanted
+from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.render import timeline
-from epochfence.audit.render.pages import make_page
-from epochfence.audit.search import find
+from epochfence.audit.render.pages import render_page
+from epochfence.audit.search import find_calls
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, parse_time_ms
 from epochfence.audit.timeline import read_timeline
@@ -62,7 +62,7 @@ class Pages:
         charts = []
         if view.counts is not None:
             charts = time_charts(view.counts.over_time, view.counts.width_ms, since_ms, now_ms)
-        return make_page(
+        return render_page(
             "console",
             served=True,
             view=view,
@@ -98,21 +98,21 @@ class Pages:
         text, outcome, since = (query.get(name, "").strip() for name in ("text", "outcome", "since"))
         tool = query.get("tool", "").strip() or None
         state = state_named(outcome) if outcome else None
-        wanted = Wanted(tool, state, bool(query.get("unanswered")), bool(query.get("finished")))
+        wanted = OutcomeFilter(tool, state, bool(query.get("unanswered")), bool(query.get("finished")))
         within = TimeRange(parse_time_ms(since)) if since else ALL_TIME
-        if not text and wanted == Wanted() and not since:
+        if not text and wanted == OutcomeFilter() and not since:
             raise UsageError("give a text, or choose calls by tool, outcome or time")
         most = min(page_number(query) * PAGE_SIZE, _MAX_FOUND)
-        result = find(archive, text, wanted, within, most=most, anywhere=bool(query.get("anywhere")))
+        result = find_calls(archive, text, wanted, within, limit=most, anywhere=bool(query.get("anywhere")))
         heading = f"Calls with {text}" if text else "Calls"
-        values = {"asked": query, "is_search": True, "within_words": result.within_words}
-        if result.calls <= PAGE_SIZE:
-            return self._list(heading, result.stories, query, **values)
-        page = Page.nearest(page_number(query), min(result.calls, _MAX_FOUND))
+        values = {"asked": query, "is_search": True, "within_words": result.partial_matches}
+        if result.total <= PAGE_SIZE:
+            return self._list(heading, result.summaries, query, **values)
+        page = Page.nearest(page_number(query), min(result.total, _MAX_FOUND))
         notes = ["The newest call comes first."]
-        if result.calls > page.total:
-            notes.append(f"These are the newest {page.total:,} of {result.calls:,} calls. `audit find` can print more.")
-        return self._page(heading, result.stories[::-1][page.rows], notes, page=page, query=query, **values)
+        if result.total > page.total:
+            notes.append(f"These are the newest {page.total:,} of {result.total:,} calls. `audit find` can print more.")
+        return self._page(heading, result.summaries[::-1][page.rows], notes, page=page, query=query, **values)
 
     def conversation(self, archive: Archive, query: Query) -> str:
         name = query.get("id", "")
@@ -143,7 +143,7 @@ class Pages:
 
     def _page(self, heading: str, stories: Sequence[Story], notes: Sequence[str], **values: Any) -> str:
         values = _LIST_DEFAULTS | values
-        return make_page("calls", served=True, heading=heading, stories=stories, notes=notes, **values)
+        return render_page("calls", served=True, heading=heading, stories=stories, notes=notes, **values)
 
 
 def _whole_minute(time_ms: int) -> int:

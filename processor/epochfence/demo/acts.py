@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from epochfence.audit.archive import ClusterArchive, read_decisions
+from epochfence.audit.archive import ClusterSource, read_decisions
 from epochfence.audit.verify import prove
 from epochfence.demo.fenced import act_fenced
 from epochfence.demo.journal import SceneJournal, SceneStep
@@ -56,14 +56,14 @@ def fenced_half(settings: Settings, bootstrap: str, processor: Processor, show: 
 
 def gather(settings: Settings, bootstrap: str, naive: Sight, fenced: FencedHalf) -> Evidence:
     """Read back and verify the fenced scenario's log."""
-    archive = ClusterArchive(settings, bootstrap)
+    archive = ClusterSource(settings, bootstrap)
     decisions = [
         decision for number in range(archive.facts.partition_count) for decision in _decisions(archive, number)
     ]
     return Evidence(naive, fenced.in_time, fenced.late, decisions, prove(archive))
 
 
-def _decisions(archive: ClusterArchive, number: int) -> Iterator[Decision]:
+def _decisions(archive: ClusterSource, number: int) -> Iterator[Decision]:
     return (decided.decision for decided in read_decisions(archive, number))
 
 

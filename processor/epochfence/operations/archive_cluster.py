@@ -23,9 +23,9 @@ from typing import NamedTuple
 
 from confluent_kafka import KafkaError, Message, Producer, TopicPartition
 
-from epochfence.audit.archive import ClusterArchive, Extent, read_sealed
-from epochfence.audit.export_reading import DirectoryArchive
-from epochfence.audit.time_ranges import offset_at
+from epochfence.audit.archive import ClusterSource, Extent, read_sealed
+from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import LogError
 from epochfence.log import archive_marks, open_work
 from epochfence.log.interface import LogRecord, further_back
@@ -92,10 +92,10 @@ class ClusterArchiver:
     def __init__(self, settings: Settings, bootstrap: str, folder: Path, older_than_ms: int) -> None:
         require_age(older_than_ms)
         self._settings, self._bootstrap, self._older_than_ms = settings, bootstrap, older_than_ms
-        self._admin, self._log = open_admin(settings, bootstrap), ClusterArchive(settings, bootstrap)
+        self._admin, self._log = open_admin(settings, bootstrap), ClusterSource(settings, bootstrap)
         self._facts, self._decoder = self._log.facts, OutputDecoder(self._log.lookup)
         self._segments = SegmentWriter(self._log, folder)
-        self._noted = self._log.archive_folder
+        self._noted = self._log.archive_directory
         self._segments.refuse_other_folder(self._noted)
 
     def plan(self, now_ms: int) -> Archived:
@@ -170,7 +170,9 @@ class ClusterArchiver:
         """Return the ids of all calls that opened before roughly `cutoff_ms` and have not expired by `now_ms`."""
         remembered = set[str]()
         for number in self._log.partitions:
-            end = offset_at(self._log.partition(number), self._facts.decisions_topic, before_ms + _CLOCKS_DIFFER_MS)
+            end = fetch_offset_for_time(
+                self._log.partition(number), self._facts.decisions_topic, before_ms + _CLOCKS_DIFFER_MS
+            )
             last, records = self._table(number, end)
             since_ms = 0 if last is None else now_ms - last.retention_ms
             remembered.update(one.call_id for one in records if (one.closed_at_ms or now_ms) >= since_ms)
@@ -198,7 +200,7 @@ class ClusterArchiver:
         """
         history, topic = self._log.partition(number), self._facts.decisions_topic
         bounds = history.bounds(topic)
-        begin, end = bounds.earliest, offset_at(history, topic, before_ms)
+        begin, end = bounds.earliest, fetch_offset_for_time(history, topic, before_ms)
         last, records = self._table(number, end)
         newest = deque(checkpoints_in(self._log, number, begin, end), maxlen=1)
         if last is None or not newest:
@@ -314,7 +316,7 @@ class ClusterArchiver:
         """Return where each partition of the live log starts: after the last segment's final checkpoint."""
         if (path := self._segments.last) is None:
             return self._log.partitions
-        segment, extents = DirectoryArchive(path), {}
+        segment, extents = ExportSource(path), {}
         for number, extent in segment.partitions.items():
             begin, end = segment.partition(number).bounds(self._facts.decisions_topic)
             ends = [checkpoint for _, checkpoint in checkpoints_in(segment, number, max(begin, end - 1), end)]
@@ -326,7 +328,7 @@ class ClusterArchiver:
         if self._noted != self._segments.folder:
             self._send([(SCHEMAS, note_key(self._facts).encode(), bytes(self._segments.folder))])
             self._noted = self._segments.folder
-        segment = DirectoryArchive(path)
+        segment = ExportSource(path)
         for number in self._log.partitions:
             for topic, end in self._segments.compare(path, segment, number).items():
                 progress(f"segment {path.name}, partition {number}: deleting from {topic}")

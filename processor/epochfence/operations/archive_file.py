@@ -19,8 +19,8 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from epochfence.audit.archive import FileArchive
-from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.audit.archive import FileSource
+from epochfence.audit.export_reading import ExportSource
 from epochfence.engine.file.archiving import needs_of_open_work, safe_to_forget_before_ms
 from epochfence.engine.file.decider import steady_ms_of
 from epochfence.errors import ClusterError, UsageError
@@ -61,10 +61,10 @@ class FileArchiver:
         if self._log.format < FORMAT:
             raise UsageError(f"{path} has the format of 0.2.0: run `epochfence compact --log {address_of(path)}` first")
         self._numbers = range(self._log.facts.partition_count)
-        self._archive = FileArchive(path)
+        self._archive = FileSource(path)
         self._decoder = OutputDecoder(self._archive.lookup)
         self._segments = SegmentWriter(self._archive, folder)
-        self._segments.refuse_other_folder(self._archive.archive_folder)
+        self._segments.refuse_other_folder(self._archive.archive_directory)
 
     def close(self) -> None:
         self._log.close()
@@ -118,7 +118,7 @@ class FileArchiver:
         size, segments = self._log.size_bytes, self._segments
         with segments.locked():
             # Check again under the lock: another run may have finished in the meantime.
-            segments.refuse_other_folder(self._archive.archive_folder)
+            segments.refuse_other_folder(self._archive.archive_directory)
             progress("forgetting old calls")
             forget = archived.order_text(older_than_ms=self._older_than_ms, trust_clock=self._trust_clock)
             while order(archived.FORGET, forget).has_more:
@@ -128,7 +128,7 @@ class FileArchiver:
             if segments.last is not None:
                 done.decisions += self._delete(segments.last, order, progress)
             limits = {number: self._limit(number, done.before_ms) for number in self._numbers}
-            while (path := segments.write_next(limits, FileArchive(self._path).partitions, progress)) is not None:
+            while (path := segments.write_next(limits, FileSource(self._path).partitions, progress)) is not None:
                 done.segments.append(path)
                 done.decisions += self._delete(path, order, progress)
             if without_bodies:
@@ -167,7 +167,7 @@ class FileArchiver:
 
     def _delete(self, path: Path, order: Order, progress: Progress) -> int:
         """Delete a segment's records from the log, and return the number of decisions deleted."""
-        segment, deleted, folder = DirectoryArchive(path), 0, str(self._segments.folder)
+        segment, deleted, folder = ExportSource(path), 0, str(self._segments.folder)
         for number in self._numbers:
             progress(f"segment {path.name}, partition {number}: deleting from the log")
             begin = self._begin(number)

@@ -17,16 +17,16 @@ from itertools import zip_longest
 from pathlib import Path
 
 from epochfence.audit.archive import Archive, Extent, read_sealed
-from epochfence.audit.erasure import WithoutBodies
+from epochfence.audit.erasure import ErasedLogView
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
 from epochfence.audit.export_reading import (
-    WITHOUT_BODIES,
-    DirectoryArchive,
-    outdated_segments_in,
-    segment_name,
-    segment_number,
-    segments_in,
+    WITHOUT_BODIES_SUFFIX,
+    ExportSource,
+    format_segment_name,
+    list_segments,
+    list_superseded_segments,
+    parse_segment_number,
 )
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
@@ -92,7 +92,7 @@ class SegmentWriter:
 
     @property
     def last(self) -> Path | None:
-        return next(reversed(segments_in(self.folder)), None)
+        return next(reversed(list_segments(self.folder)), None)
 
     def begin(self, number: int) -> int:
         return self._log.partition(number).bounds(self._topic).earliest
@@ -110,10 +110,10 @@ class SegmentWriter:
         if path is None:
             if folder.exists() and any(one.name not in (_UNFINISHED, "lost+found") for one in folder.iterdir()):
                 raise UsageError(f"{folder} is not empty, and is no archive: name a new folder")
-            if noted is not None and segments_in(noted):
+            if noted is not None and list_segments(noted):
                 raise UsageError(f"the archive of this log is in {noted}: name that folder, or move it")
             return
-        last = DirectoryArchive(path)
+        last = ExportSource(path)
         if last.facts != self._log.facts:
             raise UsageError(f"{folder} has the archive of another log: name a new folder")
         for number in self._log.partitions:
@@ -147,7 +147,7 @@ class SegmentWriter:
 
     def _tidy(self) -> None:
         """Delete the partial and superseded segments. Their records are in the log or in a replacement."""
-        for path in (self.folder / _UNFINISHED, *outdated_segments_in(self.folder)):
+        for path in (self.folder / _UNFINISHED, *list_superseded_segments(self.folder)):
             if path.exists():
                 shutil.rmtree(path)
 
@@ -165,7 +165,7 @@ class SegmentWriter:
                     break
         if not has_any:
             return None
-        name = segment_name(1 if (last := self.last) is None else segment_number(last) + 1)
+        name = format_segment_name(1 if (last := self.last) is None else parse_segment_number(last) + 1)
         return self._write(_Until(self._log, extents, ends), name, progress)
 
     def _write(self, records: Archive, name: str, progress: Progress) -> Path:
@@ -178,7 +178,7 @@ class SegmentWriter:
             lambda number, topic, count: progress(f"segment {name}, partition {number}: {count:,} of {topic}"),
         )
         progress(f"segment {name}: verifying")
-        contradiction = prove(DirectoryArchive(unfinished)).contradiction
+        contradiction = prove(ExportSource(unfinished)).contradiction
         if contradiction is not None:
             raise LogError(f"the old records do not verify, so they stay where they are: {contradiction}")
         unfinished.rename(path)
@@ -205,14 +205,14 @@ class SegmentWriter:
 
         Call this only after their records are deleted from the log, which they will no longer match.
         """
-        for path in segments_in(self.folder):
-            if path.name.endswith(WITHOUT_BODIES):
+        for path in list_segments(self.folder):
+            if path.name.endswith(WITHOUT_BODIES_SUFFIX):
                 continue
             progress(f"segment {path.name}: erasing bodies")
-            erased = WithoutBodies(DirectoryArchive(path), before_ms)
+            erased = ErasedLogView(ExportSource(path), before_ms)
             if not erased.erases_any:
                 return
-            name = segment_name(segment_number(path), before_ms, is_all_erased=erased.erases_all)
+            name = format_segment_name(parse_segment_number(path), before_ms, is_all_erased=erased.erases_all)
             # Names sort by how much is erased, so this skips segments already erased at least as far.
             if name > path.name:
                 self._write(erased, name, progress)

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable
 
-from epochfence.audit.search import as_call_uuid
+from epochfence.audit.search import parse_call_uuid
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import reader_of
 from epochfence.errors import UsageError
@@ -23,7 +23,7 @@ class CallNames:
         for name in names:
             self._by_id[name].add(name)
             self._by_id[undo_id(name)].add(name)
-            if uuid := as_call_uuid(name):
+            if uuid := parse_call_uuid(name):
                 self._by_uuid[uuid].add(name)
 
     def matching(self, record: CallRecord, uuid: str | None = None) -> set[str]:
@@ -56,7 +56,7 @@ async def find_call_id(connection: Connection, uuid: str) -> str | None:
 
     A call is unresolved while its effect may still exist (`may_stand`). Raises UsageError if several of those match.
     """
-    if as_call_uuid(uuid) is None:
+    if parse_call_uuid(uuid) is None:
         return None
     calls = await CallNames([uuid]).fetch_calls(connection)
     unresolved = sorted(record.call_id for record in calls if record.may_stand)

@@ -15,8 +15,8 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.escalated_calls import CallsNeedingAPerson
-from epochfence.audit.stories import CLOCKS_DIFFER_MS, read_stories
+from epochfence.audit.escalated_calls import EscalatedCalls
+from epochfence.audit.stories import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import UsageError
 from epochfence.operations.call_names import CallNames
@@ -111,9 +111,9 @@ def _find_escalated(archive: Archive, standing: Sequence[CallRecord]) -> list[Es
     """
     if not standing:
         return []
-    waiting = CallsNeedingAPerson(archive)
+    waiting = EscalatedCalls(archive)
     waiting.refresh()
-    stories = {story.undo_call_id or story.call_id: story for story in waiting.stories}
+    stories = {story.undo_call_id or story.call_id: story for story in waiting.summaries}
     return [
         EscalatedCall(partition_of(key_of(record.call_id), archive.facts.partition_count), record, story)
         for record in standing
@@ -130,8 +130,8 @@ def _keep_reviewed(
     replayed up to the review and compared.
     """
     newer = {call.record.call_id: call for call in calls if call.seq > seqs[call.partition]}
-    since_ms = max(0, min((call.record.opened_at_ms for call in newer.values()), default=0) - CLOCKS_DIFFER_MS)
-    then = {story.undo_call_id or story.call_id: story for story in read_stories(archive, newer, since_ms, seqs)}
+    since_ms = max(0, min((call.record.opened_at_ms for call in newer.values()), default=0) - MAX_CLOCK_SKEW_MS)
+    then = {story.undo_call_id or story.call_id: story for story in read_summaries(archive, newer, since_ms, seqs)}
     changed = {call_id for call_id, call in newer.items() if not _is_same(then.get(call_id), call.story, cause)}
     return [call for call in calls if call.record.call_id not in changed]
 

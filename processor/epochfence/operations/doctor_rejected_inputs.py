@@ -6,8 +6,8 @@ A rejected success result is the most serious case: the tool's effect happened, 
 import time
 from collections.abc import Iterator
 
-from epochfence.audit.archive import archive_of
-from epochfence.audit.rejected_inputs import newest_of, ranges_in
+from epochfence.audit.archive import open_source_log
+from epochfence.audit.rejected_inputs import fetch_offset_ranges, limit_to_newest
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.errors import LogError
 from epochfence.log.choice import options_of
@@ -29,9 +29,9 @@ def examine_rejected_inputs(settings: Settings, address: str, now_ms: int) -> It
     sentence = "not all of it was searched for rejected inputs: `epochfence audit rejected` does that"
     in_part = Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, sentence)
     try:
-        archive = archive_of(settings, address, lambda: time.monotonic() > deadline_s)
-        whole = ranges_in(archive)
-        newest = newest_of(whole, _OFFSETS)
+        archive = open_source_log(settings, address, lambda: time.monotonic() > deadline_s)
+        whole = fetch_offset_ranges(archive)
+        newest = limit_to_newest(whole, _OFFSETS)
         found = read_rejections(archive, newest)
     except (LogError, Stopped):
         yield in_part
@@ -44,10 +44,10 @@ def examine_rejected_inputs(settings: Settings, address: str, now_ms: int) -> It
         yield Diagnosis(severity, DiagnosisKind.REJECTED_INPUTS, group.kind.topic, str(group))
     # NO_CALL is only a note: no command can resolve an unknown call, so `doctor` would otherwise fail forever.
     severities = {
-        EffectState.MAY_STAND: Severity.CRITICAL,
+        EffectState.MAY_EXIST: Severity.CRITICAL,
         EffectState.NOT_CHECKED: Severity.WARNING,
         EffectState.NO_CALL: Severity.NOTE,
     }
     results = topic_name(settings.topic_prefix, "results")
-    for state, warning in found.warnings(options_of(settings, address)):
+    for state, warning in found.format_warnings(options_of(settings, address)):
         yield Diagnosis(severities[state], DiagnosisKind.REJECTED_SUCCESSES, results, warning)

@@ -9,9 +9,13 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from epochfence.audit.archive import archive_of
-from epochfence.audit.escalated_calls import tools_without_undo, unfinished_calls
-from epochfence.audit.render.decision_sentences import alarm, standing_effects, was_not_final
+from epochfence.audit.archive import open_source_log
+from epochfence.audit.escalated_calls import find_tools_without_undo, read_unfinished_calls
+from epochfence.audit.render.decision_sentences import (
+    format_alert,
+    format_non_final_undo_warning,
+    format_outstanding_effects,
+)
 from epochfence.audit.report import Report, make_report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.call_view.dispatches import waits_for_compensator
@@ -53,10 +57,10 @@ def examine_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iter
     deadline_s = time.monotonic() + _LOOK_S
     calls: list[_CallSummary] = []
     try:
-        archive = archive_of(settings, address, lambda: time.monotonic() > deadline_s)
+        archive = open_source_log(settings, address, lambda: time.monotonic() > deadline_s)
         for number in archive.partitions:
             newest: dict[bytes | None, _CallSummary] = {}
-            for found, record in unfinished_calls(archive, number):
+            for found, record in read_unfinished_calls(archive, number):
                 newest.pop(found.key, None)
                 call = None
                 if record is not None:
@@ -109,7 +113,7 @@ def _standing(settings: Settings, bootstrap: str, calls: list[_CallSummary], top
         return
     tools = Counter[str | None](call.tool for call in calls)
     if all(call.is_seen_to for call in calls):
-        sentence = f"{standing_effects(tools)}; all are being compensated now"
+        sentence = f"{format_outstanding_effects(tools)}; all are being compensated now"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.MAY_STAND, topic, sentence)
         return
     flagged = Counter[str | None](call.tool for call in calls if call.is_flagged)
@@ -117,20 +121,20 @@ def _standing(settings: Settings, bootstrap: str, calls: list[_CallSummary], top
         Severity.CRITICAL,
         DiagnosisKind.MAY_STAND,
         topic,
-        alarm(tools, flagged, _without_undo(settings, bootstrap, calls), options_of(settings, bootstrap)),
+        format_alert(tools, flagged, _without_undo(settings, bootstrap, calls), options_of(settings, bootstrap)),
     )
     if report is None:
         return
     for calls_of_tool in report.not_final:
-        sentence = was_not_final(*calls_of_tool)
+        sentence = format_non_final_undo_warning(*calls_of_tool)
         yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {calls_of_tool.tool}", sentence)
 
 
 def _without_undo(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -> set[str]:
     deadline_s = time.monotonic() + _LOOK_S
     try:
-        archive = archive_of(settings, bootstrap, lambda: time.monotonic() > deadline_s)
-        return tools_without_undo(archive, ((call.tool, call.call_id, call.opened_at_ms) for call in calls))
+        archive = open_source_log(settings, bootstrap, lambda: time.monotonic() > deadline_s)
+        return find_tools_without_undo(archive, ((call.tool, call.call_id, call.opened_at_ms) for call in calls))
     except (EpochfenceError, Stopped):
         return set()
 
@@ -140,7 +144,7 @@ def _report(settings: Settings, bootstrap: str, calls: Iterable[_CallSummary]) -
     deadline_s = time.monotonic() + _LOOK_S
     since_ms = min(call.opened_at_ms for call in calls)
     try:
-        archive = archive_of(settings, bootstrap, lambda: time.monotonic() > deadline_s)
+        archive = open_source_log(settings, bootstrap, lambda: time.monotonic() > deadline_s)
         return make_report(archive, sorted({call.partition for call in calls}), TimeRange(since_ms))
     except (EpochfenceError, Stopped):
         return None

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from epochfence.audit.archive import lacking, read_sealed
+from epochfence.audit.archive import describe_missing_data, read_sealed
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_manifest import read_manifest
-from epochfence.audit.export_reading import DirectoryArchive
-from epochfence.audit.import_targets import why_not_into_kafka
+from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.import_targets import find_kafka_import_blocker
 from epochfence.audit.verify import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.history import REGISTRY_KEY
@@ -37,7 +37,7 @@ class ImportSource:
 
     def __init__(self, directory: Path, prefix: str, progress: Progress) -> None:
         self.manifest = read_manifest(directory)
-        self._archive = DirectoryArchive(directory)
+        self._archive = ExportSource(directory)
         self._progress = progress
         self.facts, self.decoder = self._archive.facts, OutputDecoder(self._archive.lookup)
         if self.manifest.prefix != prefix:
@@ -45,7 +45,7 @@ class ImportSource:
                 f"the topics of {directory} have the prefix {self.manifest.prefix!r}, and topic_prefix is {prefix!r}. "
                 "The chain covers the names of the topics: set topic_prefix to that of the export"
             )
-        self._refuse_a_part(directory, lacking(self._archive, self._archive.partitions))
+        self._refuse_a_part(directory, describe_missing_data(self._archive, self._archive.partitions))
         proof = prove(
             self._archive,
             at_rest=False,
@@ -55,7 +55,7 @@ class ImportSource:
         if proof.contradiction is not None:
             raise LogError(f"{directory} is damaged: {proof.contradiction}. Nothing was written")
         self._refuse_a_part(directory, [part for part in proof.unverified if NOT_RECOMPUTED not in part])
-        self.why_not_into_kafka = why_not_into_kafka(self._archive, self.manifest)
+        self.why_not_into_kafka = find_kafka_import_blocker(self._archive, self.manifest)
         self.calls = proof.counts["calls"]
         self.retention_ms = 0
         """The highest `retention_ms` among the partitions' final checkpoints."""

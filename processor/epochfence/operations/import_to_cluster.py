@@ -14,7 +14,7 @@ from itertools import islice
 
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
-from epochfence.audit.import_targets import offsets_without_record
+from epochfence.audit.import_targets import count_skipped_offsets
 from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
 from epochfence.log.kafka.admin_requests import ANSWER_TIMEOUT_S, ask, wait
@@ -79,7 +79,7 @@ class ClusterImport:
         # Check again: a processor may have started while the export was being verified.
         self._refuse_processors()
         numbers = range(self._facts.partition_count)
-        has_gaps = offsets_without_record(source.manifest) > 0
+        has_gaps = count_skipped_offsets(source.manifest) > 0
         writer = ImportWriter(self._settings, self._bootstrap, self._admin, has_gaps=has_gaps)
         steps = {topic: {n: self._steps_left(source, topic, n) for n in numbers} for topic in _TIMED}
         self._set_type("CreateTime")

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from epochfence.audit.escalated_calls import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.errors import UsageError
 from epochfence.operations.watch_rejections import RejectionAlarm, RejectionWatch
 from epochfence.operations.watch_webhooks import AlarmSubject, NotTakenError, Receiver
@@ -106,7 +106,7 @@ class Alarms:
 
     def __init__(
         self,
-        waiting: CallsNeedingAPerson,
+        waiting: EscalatedCalls,
         receivers: Sequence[Receiver],
         state_file: Path | None,
         notify: Callable[[str], None],
@@ -136,7 +136,7 @@ class Alarms:
         `log_options` holds the CLI options that select this log, for the commands suggested in alerts.
         """
         self._waiting.refresh(self._look_again_at)
-        waiting: dict[_Alarm, AlarmSubject] = {_Alarm.of(story): story for story in self._waiting.stories}
+        waiting: dict[_Alarm, AlarmSubject] = {_Alarm.of(story): story for story in self._waiting.summaries}
         if self._rejections is not None:
             waiting |= {_Alarm.of_rejections(each): each for each in self._rejections.refresh()}
         if self._gives_all_clear:
@@ -170,7 +170,7 @@ class Alarms:
         unknown = left - self._ended.keys() - self._seen_open
         if not unknown:
             return
-        read = self._waiting.read_stories({alarm.call_id for alarm in unknown}, min(a.since_ms for a in unknown))
+        read = self._waiting.read_summaries({alarm.call_id for alarm in unknown}, min(a.since_ms for a in unknown))
         stories = {(story.call_id, story.incarnation): story for story in read}
         for alarm in unknown:
             story = stories.get(alarm.call)

@@ -9,7 +9,7 @@ from hashlib import sha256
 from typing import Any
 
 from epochfence.audit.archive import Archive
-from epochfence.audit.rejected_inputs import RejectionGroup, add_to_groups, ranges_in, read_rejected
+from epochfence.audit.rejected_inputs import RejectionGroup, add_to_groups, fetch_offset_ranges, read_rejected
 from epochfence.log.interface import Bounds
 from epochfence.stories import State, Story
 from epochfence.stories.rejections import RejectionKind
@@ -84,7 +84,7 @@ class RejectionWatch:
         return [RejectionAlarm(group) for group in self._groups.values()]
 
     def _read_on(self) -> None:
-        for place, (earliest, end) in ranges_in(self._archive).items():
+        for place, (earliest, end) in fetch_offset_ranges(self._archive).items():
             start = max(earliest, self._positions.get(place, end - _OFFSETS_AT_START))
             for rejected in read_rejected(self._archive, {place: Bounds(start, end)}):
                 add_to_groups(self._groups, rejected, self._archive.facts.partition_count)

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 
-from epochfence.audit.archive import all_partitions
+from epochfence.audit.archive import default_extents
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import Proof
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, Home
@@ -71,7 +71,7 @@ class MemoryCluster:
     ) -> None:
         self.prefix = prefix
         self.facts = memory_facts(prefix, partitions)
-        self.partitions = all_partitions(self.facts)
+        self.partitions = default_extents(self.facts)
         self.lookup: SchemaLookup = NoLookup()
         self.parameters = parameters = parameters or Parameters()
         self._partitions = [

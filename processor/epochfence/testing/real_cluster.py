@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
-from epochfence.audit.archive import ClusterArchive
+from epochfence.audit.archive import ClusterSource
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import Proof
 from epochfence.clients.connections.kafka import KafkaConnection
@@ -54,7 +54,7 @@ class RealCluster:
 
         Raises ClusterError if the cluster is unreachable.
         """
-        return prove(ClusterArchive(self.settings, self.bootstrap_servers), at_rest=False)
+        return prove(ClusterSource(self.settings, self.bootstrap_servers), at_rest=False)
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from typing import Any
 from epochfence.audit.archive import Archive
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
-from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.audit.export_reading import ExportSource
 from epochfence.audit.verify import prove
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import request
@@ -86,7 +86,7 @@ def _repaired() -> tuple[Archive, RequestedRange]:
 
 def _brought_up() -> tuple[Archive, RequestedRange]:
     """A log that the first version wrote, and what this one wrote after it, at first under rules 1."""
-    archive = MemoryArchive.continuing(DirectoryArchive(HERE / "rules-1-incident"), Parameters(300, rules_version=1))
+    archive = MemoryArchive.continuing(ExportSource(HERE / "rules-1-incident"), Parameters(300, rules_version=1))
     number = {}
     for call_id, arguments in (("with arguments", b"seat 12"), ("without", None)):
         archive.say(call(call_id=call_id, arguments=arguments, occurred_at_ms=archive.now_ms))
@@ -102,7 +102,7 @@ def _brought_up() -> tuple[Archive, RequestedRange]:
 
 def _ledgers_after_an_upgrade() -> tuple[Archive, RequestedRange]:
     """A log of version 0.2.0, and the same requests to a ledger under rules 2 and under rules 3."""
-    archive = MemoryArchive.continuing(DirectoryArchive(HERE / "rules-2-incident"), Parameters(300, rules_version=2))
+    archive = MemoryArchive.continuing(ExportSource(HERE / "rules-2-incident"), Parameters(300, rules_version=2))
     for _ in range(2):
         for action, body in (("append", b"first"), ("append", b"second"), ("close", None), ("append", b"late")):
             archive.say(request("", "trip-7", action, body, None, 0, "planner", archive.now_ms))
@@ -126,7 +126,7 @@ def record(name: str) -> None:
     """Write one, and what its proof says."""
     archive, asked = HISTORIES[name]()
     export(archive, HERE / name, asked)
-    (HERE / name / EXPECTED).write_text(json.dumps(prove(DirectoryArchive(HERE / name)).to_json(), indent=1) + "\n")
+    (HERE / name / EXPECTED).write_text(json.dumps(prove(ExportSource(HERE / name)).to_json(), indent=1) + "\n")
 
 
 if __name__ == "__main__":

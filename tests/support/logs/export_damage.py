@@ -6,8 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from epochfence.audit.export_files import ContainerWriter, RecordEncoder, record_schema
-from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.audit.export_files import ContainerWriter, RecordEncoder, build_record_schema
+from epochfence.audit.export_reading import ExportSource
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.decisions import Decision
 from epochfence.wire.codec import DecisionEncoder, NoLookup, OutputDecoder
@@ -23,16 +23,16 @@ def change_manifest(directory: Path, change: Callable[[dict[str, Any]], object])
 
 def rewrite(directory: Path, topic: str, change: Callable[[list[LogRecord]], object], partition: int = 0) -> None:
     """Change the records of a file (`topic` without its prefix), and let what the manifest says of the file agree."""
-    archive = DirectoryArchive(directory)
+    archive = ExportSource(directory)
     history = archive.partition(partition)
     records = list(history.read(archive.prefix + topic, *history.bounds(archive.prefix + topic)))
     change(records)
     encode = RecordEncoder(topic, NoLookup())
     with (directory / topic / f"{partition}.avro").open("wb") as file:
-        writer = ContainerWriter(file, record_schema(topic))
+        writer = ContainerWriter(file, build_record_schema(topic))
         for record in records:
             writer.append(encode(record))
-        written = writer.end()
+        written = writer.finish()
     next_offset = records[-1].offset + 1 if records else 0
 
     def agree(manifest: dict[str, Any]) -> None:

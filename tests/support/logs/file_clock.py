@@ -5,7 +5,7 @@ from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
-from epochfence.audit.archive import FileArchive
+from epochfence.audit.archive import FileSource
 from epochfence.clients.connections.file import encoded
 from epochfence.engine.file import decider
 from epochfence.log.file.database import TOPICS
@@ -94,7 +94,7 @@ class FastLog:
 
 def records_of(archive):
     """Every record of a log, or of the file at a path, by topic and partition."""
-    archive = FileArchive(archive) if isinstance(archive, Path) else archive
+    archive = FileSource(archive) if isinstance(archive, Path) else archive
     found = {}
     for number in archive.partitions:
         history = archive.partition(number)

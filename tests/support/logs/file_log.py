@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from epochfence.audit.archive import FileArchive
+from epochfence.audit.archive import FileSource
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import Proof
 from epochfence.log.file.paths import address_of
@@ -23,7 +23,7 @@ def address(folder: Path) -> str:
 
 def proof_of(path: Path) -> Proof:
     """What the audit says of the file."""
-    return prove(FileArchive(path), at_rest=False)
+    return prove(FileSource(path), at_rest=False)
 
 
 def processors_of(path: Path) -> list[int]:

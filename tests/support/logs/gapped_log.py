@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epochfence.audit.archive import all_partitions
+from epochfence.audit.archive import default_extents
 from epochfence.log.interface import Bounds
 from epochfence.protocol.decisions import Decision
 from epochfence.wire.codec import (
@@ -39,7 +39,7 @@ class Seen:
 
     def __init__(self, log: GappedLog) -> None:
         self._log = log
-        self.prefix, self.facts, self.partitions = PREFIX, FACTS, all_partitions(FACTS)
+        self.prefix, self.facts, self.partitions = PREFIX, FACTS, default_extents(FACTS)
         self.lookup: SchemaLookup = NoLookup()
 
     def partition(self, number: int) -> GappedLog:

@@ -3,7 +3,7 @@
 import random
 from collections.abc import Iterator, Mapping
 
-from epochfence.audit.archive import Extent, all_partitions
+from epochfence.audit.archive import Extent, default_extents
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import Bounds, LogRecord
 from epochfence.log.running_hash import START, RunningChain
@@ -53,7 +53,7 @@ class GeneratedArchive:
         self.log.topics[SCHEMAS] = own_schema_records()
         self.log.ends[SCHEMAS] = len(self.log.topics[SCHEMAS])
         self.prefix, self.facts = PREFIX, FACTS
-        self.partitions: Mapping[int, Extent] = all_partitions(FACTS)
+        self.partitions: Mapping[int, Extent] = default_extents(FACTS)
         self.lookup: SchemaLookup = NoLookup()
         self.begin_at: dict[str, int] = {}
         """The log start offset of a topic whose first records were deleted."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from epochfence.audit.archive import Archive, Extent, all_partitions
+from epochfence.audit.archive import Archive, Extent, default_extents
 from epochfence.clients.round_trip import question
 from epochfence.engine.recovery_at_start import Recovery
 from epochfence.engine.table_writing import table_rows
@@ -52,7 +52,7 @@ class MemoryArchive:
     ) -> None:
         self.prefix = PREFIX
         self.facts = TopicFacts(NAMES, tuple(f"id-{name}" for name in NAMES), DECISIONS, "id-d", TABLE, partition_count)
-        self.partitions: Mapping[int, Extent] = all_partitions(self.facts)
+        self.partitions: Mapping[int, Extent] = default_extents(self.facts)
         self.lookup: SchemaLookup = lookup or NoLookup()
         self.topics: dict[str, list[LogRecord]] = {name: [] for name in (*NAMES, DECISIONS, TABLE)}
         self.topics[SCHEMAS] = own_schema_records()

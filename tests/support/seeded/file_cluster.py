@@ -13,7 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-from epochfence.audit.archive import FileArchive
+from epochfence.audit.archive import FileSource
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import Proof
 from epochfence.clients.connections.interface import Appended
@@ -186,7 +186,7 @@ class SeededFileCluster(SeededCluster):
 
     def prove(self) -> Proof:
         """See MemoryCluster."""
-        return prove(FileArchive(self._path))
+        return prove(FileSource(self._path))
 
     def as_checked(self) -> Log:
         """See SeededCluster."""

@@ -9,7 +9,7 @@ import pytest
 from pydantic import SecretStr
 
 from epochfence.agents import AnswerNotStoredError, NotDone, fenced, is_refusal
-from epochfence.audit.search import find
+from epochfence.audit.search import find_calls
 from tests.support.logs.http_errors import raise_status
 from tests.support.logs.shop import scene
 
@@ -97,7 +97,7 @@ ECHO = f"{CARD} {CARD[:12]}… {base64.b64encode(CARD.encode()).decode()}"
 
 
 def assert_no_card_in(shop):
-    assert not [text for text in (CARD[:12], ECHO[-12:]) if find(shop.cluster, text).stories]
+    assert not [text for text in (CARD[:12], ECHO[-12:]) if find_calls(shop.cluster, text).summaries]
 
 
 @both_modes
@@ -115,7 +115,7 @@ async def test_no_error_carries_an_unlogged_value_into_the_log(shop, in_doubt, n
     with suppress(ValueError):
         await shop.ask(await shop.open(pay), pay, **given)
     await asyncio.sleep(100)
-    assert find(shop.cluster, "ValueError").stories
+    assert find_calls(shop.cluster, "ValueError").summaries
     assert_no_card_in(shop)
 
 

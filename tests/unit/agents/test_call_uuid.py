@@ -3,7 +3,7 @@
 from uuid import UUID
 
 from epochfence.agents import Fence, fenced, this_call
-from epochfence.audit.search import find
+from epochfence.audit.search import find_calls
 from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway
 from epochfence.testing import MemoryCluster, run
 from epochfence.wire.call_uuid import uuid_of
@@ -38,7 +38,7 @@ def test_each_try_and_the_undo_have_the_uuid_by_which_the_audit_finds_the_call()
     assert set(undone) == {first, second}
     assert len({*first, *second}) == 4
     assert all(str(UUID(key)) == key for key in first)
-    assert [story.call_id for story in find(cluster, second[0].upper()).stories] == ["step/chat/1/a/0"]
+    assert [story.call_id for story in find_calls(cluster, second[0].upper()).summaries] == ["step/chat/1/a/0"]
 
 
 def test_a_compensator_has_the_uuid_of_the_gateway():

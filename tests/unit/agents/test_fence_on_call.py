@@ -11,9 +11,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from epochfence.agents import Fence, NotDone, fenced
 from epochfence.audit import make_report, read_timeline
-from epochfence.audit.outcome_counts import Wanted
-from epochfence.audit.render.decision_sentences import advice
-from epochfence.audit.search import find
+from epochfence.audit.outcome_counts import OutcomeFilter
+from epochfence.audit.render.decision_sentences import suggest_commands
+from epochfence.audit.search import find_calls
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.clients.operator import Operator
@@ -83,7 +83,7 @@ def test_a_refund_that_keeps_failing_is_told_once_and_is_not_tried_after_a_keep(
 
     run(scene())
     assert shop.refunds == []
-    assert [story.state for story in find(shop.cluster, "4711").stories] == [State.KEPT]
+    assert [story.state for story in find_calls(shop.cluster, "4711").summaries] == [State.KEPT]
 
 
 def test_a_conversation_shows_keyed_and_inner_calls_and_their_rollback():
@@ -104,7 +104,7 @@ def test_a_conversation_shows_keyed_and_inner_calls_and_their_rollback():
         == "charge for order 2 succeeded, and its undo was asked for later. It is undone."
     )
     assert {story.state for story in stories.values()} == {State.UNDONE}
-    assert find(shop.cluster, "", Wanted(unanswered=True)).stories == []
+    assert find_calls(shop.cluster, "", OutcomeFilter(unanswered=True)).summaries == []
 
 
 def test_an_unlogged_argument_does_not_reach_the_log_in_the_message_of_an_error():
@@ -120,7 +120,7 @@ def test_an_unlogged_argument_does_not_reach_the_log_in_the_message_of_an_error(
                 await charge(4711, "4242424242424242")
 
     run(scene())
-    (story,) = find(cluster, "4711").stories
+    (story,) = find_calls(cluster, "4711").summaries
     assert story.tool_error == "ConnectionError"
     assert story.to_json(bodies=True)["arguments"] == {"order": 4711}
 
@@ -162,7 +162,7 @@ def test_a_charge_whose_undo_waits_behind_a_failing_one_does_not_read_as_simply_
             shop.is_away = True
             block = asyncio.create_task(sold_out(fence, shop.charge(4711), shop.charge(4712)))
             await asyncio.sleep(120)
-            stories.extend(story for order in ("4711", "4712") for story in find(shop.cluster, order).stories)
+            stories.extend(story for order in ("4711", "4712") for story in find_calls(shop.cluster, order).summaries)
             stories.append(read_timeline(shop.cluster, stories[0].call_id).story)
             shop.is_away = False
             await block
@@ -172,7 +172,7 @@ def test_a_charge_whose_undo_waits_behind_a_failing_one_does_not_read_as_simply_
     assert waiting.sentence.endswith("The call around it is being undone, and its own undo has not begun.")
     assert in_timeline.sentence == waiting.sentence
     assert failing.sentence.endswith("Earlier calls that are taken back with it wait for this undo.")
-    assert find(shop.cluster, "4711").stories[0].sentence.endswith("It is undone.")
+    assert find_calls(shop.cluster, "4711").summaries[0].sentence.endswith("It is undone.")
 
 
 def test_a_transaction_with_a_mail_is_not_advised_to_be_undone_again():
@@ -188,7 +188,7 @@ def test_a_transaction_with_a_mail_is_not_advised_to_be_undone_again():
     assert block.sentence.startswith("transaction trip-7 ended with an error")
     assert "--done" in block.command
     assert mail.sentence.endswith("The call around it needs a person.")
-    assert "resolve" not in advice({block.tool: 1})[0].command
+    assert "resolve" not in suggest_commands({block.tool: 1})[0].command
     (group,) = make_report(shop.cluster).groups
     assert (
         group.reason == "LookupError: sold out; the undo was refused: its inner call shop/mail was not undone: no undo"
@@ -220,5 +220,5 @@ def test_a_call_its_undo_and_its_late_answer_are_in_the_trace_of_the_run_and_fin
     assert {(one.parent.trace_id, one.parent.span_id) for one in named.values()} == {call.context[:2]}
     assert call.attributes["epochfence.outcome"] == "being undone"
     assert "4711" not in str([dict(one.attributes) for one in spans.get_finished_spans()])
-    (story,) = find(shop.cluster, f"{call.context.trace_id:032x}").stories
+    (story,) = find_calls(shop.cluster, f"{call.context.trace_id:032x}").summaries
     assert story.call_id == call.attributes["epochfence.call_id"]

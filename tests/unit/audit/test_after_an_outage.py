@@ -6,10 +6,10 @@ from functools import partial
 import pytest
 from pydantic import TypeAdapter
 
-from epochfence.audit.render.decision_sentences import alarm, sentence
+from epochfence.audit.render.decision_sentences import explain_decision, format_alert
 from epochfence.audit.report import make_report
-from epochfence.audit.search import find
-from epochfence.audit.time_ranges import TimeRange, when
+from epochfence.audit.search import find_calls
+from epochfence.audit.time_ranges import TimeRange, format_timestamp
 from epochfence.cli.decisions import decision_notes
 from epochfence.console.groups import merge_other_problems
 from epochfence.operations.resolving import explain_overtaking
@@ -53,7 +53,7 @@ def test_a_late_error_is_not_called_an_effect(archive, audit, orphans):
     archive.say(result(1, Outcome.UNKNOWN, **names))
 
     late = archive.decisions()[-1]
-    for text in (sentence(late), decision_notes(late), explain_overtaking(late)):
+    for text in (explain_decision(late), decision_notes(late), explain_overtaking(late)):
         assert "possible" in text
     report = " ".join(audit("report", "--calls").out.split())
     for claim in ("a late effect", "report an effect", "a success came", "an effect came"):
@@ -91,7 +91,7 @@ def test_one_command_lists_pending_and_escalated_undos(archive, audit, text):
 
 
 def test_the_advice_is_a_dry_run():
-    advice = alarm({"charge": 2}, {})
+    advice = format_alert({"charge": 2}, {})
     assert advice.endswith("`epochfence resolve --tool charge`")
     assert "--ids" in advice
 
@@ -101,8 +101,11 @@ def test_a_failing_undo_has_the_time_of_its_last_attempt(archive, audit):
     archive.now_ms += 300_000
     archive.say(compensation(2, Outcome.FAILED, execution_id="again", **names))
 
-    assert f"last undo    failed {when(archive.decisions()[-1].input.timestamp_ms)}" in audit("find", "order").out
-    assert b"undo_failed_at_ms" not in TypeAdapter(Story).dump_json(find(archive, "order").stories[0])
+    assert (
+        f"last undo    failed {format_timestamp(archive.decisions()[-1].input.timestamp_ms)}"
+        in audit("find", "order").out
+    )
+    assert b"undo_failed_at_ms" not in TypeAdapter(Story).dump_json(find_calls(archive, "order").summaries[0])
     archive.say(compensation(2, **names))
     assert "last undo" not in audit("find", "order").out
 

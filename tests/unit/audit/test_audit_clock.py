@@ -5,7 +5,7 @@ import random
 import pytest
 
 from epochfence.audit import TimeRange, make_report, read_decisions, read_inputs, read_timeline
-from epochfence.audit.time_ranges import bounds_in
+from epochfence.audit.time_ranges import fetch_offset_bounds
 from epochfence.log.interface import LogRecord
 from tests.support.logs.builders import call
 from tests.support.logs.memory_archive import DECISIONS, MemoryArchive
@@ -71,5 +71,5 @@ def test_an_old_range_of_a_long_log_costs_one_more_day_of_it():
                 yield LogRecord(offset, NOON + offset * MINUTE, None, None)
 
     year = Year()
-    assert bounds_in(year, DECISIONS, between(10, 20)) == (10, 20)
+    assert fetch_offset_bounds(year, DECISIONS, between(10, 20)) == (10, 20)
     assert year.read_to * MINUTE == pytest.approx(DAY, rel=0.1)

@@ -6,10 +6,10 @@ from collections import Counter
 import pytest
 
 from epochfence.audit import make_report, outcome_counts, read_timeline, search
-from epochfence.audit.escalated_calls import CallsNeedingAPerson
-from epochfence.audit.outcome_counts import Wanted
-from epochfence.audit.search import find
-from epochfence.audit.stories import read_conversation, read_stories
+from epochfence.audit.escalated_calls import EscalatedCalls
+from epochfence.audit.outcome_counts import OutcomeFilter
+from epochfence.audit.search import find_calls
+from epochfence.audit.stories import read_conversation, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.clients.call_ids import for_step
 from epochfence.clients.ledgers import Ledgers
@@ -38,7 +38,7 @@ def log():
 
 
 def ids(found):
-    return {story.call_id for story in found.stories}
+    return {story.call_id for story in found.summaries}
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def ids(found):
     ],
 )
 def test_a_text_is_found_in_ids_arguments_answers_and_errors(log, text, call_ids):
-    assert ids(find(log, text)) == call_ids
+    assert ids(find_calls(log, text)) == call_ids
 
 
 def test_a_label_is_found_with_its_name_and_the_notes_of_the_proxy_are_not_searched():
@@ -66,7 +66,7 @@ def test_a_label_is_found_with_its_name_and_the_notes_of_the_proxy_are_not_searc
     body = b'{"arguments":{"order":1},"by":"host","environment":"fe5c","request":"3489-4711"}'
     archive.say(call(call_id="proxied", occurred_at_ms=archive.now_ms, arguments=body))
     archive.say(call(call_id="labelled", occurred_at_ms=archive.now_ms, labels={"ticket": "4711"}))
-    assert [ids(find(archive, text)) for text in ("4711", "ticket 4711", "order 1")] == [
+    assert [ids(find_calls(archive, text)) for text in ("4711", "ticket 4711", "order 1")] == [
         {"labelled"},
         {"labelled"},
         {"proxied"},
@@ -74,23 +74,26 @@ def test_a_label_is_found_with_its_name_and_the_notes_of_the_proxy_are_not_searc
 
 
 def test_a_longer_number_is_counted_and_shown_on_request(log):
-    assert find(log, "4711").within_words >= 1
-    assert len(ids(find(log, "4711", anywhere=True)) - ids(find(log, "4711"))) == find(log, "4711").within_words
+    assert find_calls(log, "4711").partial_matches >= 1
+    assert (
+        len(ids(find_calls(log, "4711", anywhere=True)) - ids(find_calls(log, "4711")))
+        == find_calls(log, "4711").partial_matches
+    )
 
 
 @pytest.mark.parametrize("few", [1_000, 0], ids=["by stories", "by the overview"])
 @pytest.mark.parametrize("text", ["", "order"])
 def test_the_filters_agree_with_the_counts(log, monkeypatch, few, text):
-    monkeypatch.setattr(search, "_FEW", few)
-    monkeypatch.setattr(outcome_counts, "_AT_ONCE", 1)
-    found = {str(state): find(log, text, Wanted(state=state)).calls for state in State}
+    monkeypatch.setattr(search, "_MAX_DIRECT_READS", few)
+    monkeypatch.setattr(outcome_counts, "_BATCH_SIZE", 1)
+    found = {str(state): find_calls(log, text, OutcomeFilter(state=state)).total for state in State}
     assert found == {"being undone": 0} | shop.STATES
-    assert ids(find(log, text, Wanted("reserve", State.UNDONE, unanswered=True))) == {"silent"}
+    assert ids(find_calls(log, text, OutcomeFilter("reserve", State.UNDONE, unanswered=True))) == {"silent"}
 
 
 def test_the_newest_calls_are_given_with_the_number_of_all(log):
-    found = find(log, "", Wanted("reserve"), most=2)
-    assert (len(found.stories), found.calls) == (2, 6)
+    found = find_calls(log, "", OutcomeFilter("reserve"), limit=2)
+    assert (len(found.summaries), found.total) == (2, 6)
 
 
 def test_the_report_counts_each_call_once_and_advises_by_tool(log):
@@ -119,7 +122,7 @@ def test_a_forgotten_call_and_a_later_one_with_its_id_have_a_story_each():
     archive.now_ms += 3_600_000
     archive.say(call(call_id="other", occurred_at_ms=archive.now_ms))
     archive.say(call(occurred_at_ms=archive.now_ms))
-    assert [story.state for story in read_stories(archive, ["7"])] == [State.DONE, State.RUNNING]
+    assert [story.state for story in read_summaries(archive, ["7"])] == [State.DONE, State.RUNNING]
 
 
 def test_a_story_is_whole_although_the_range_has_only_its_end():
@@ -129,7 +132,7 @@ def test_a_story_is_whole_although_the_range_has_only_its_end():
     archive.now_ms += 3_600_000
     since_ms = archive.now_ms
     archive.say(compensation(2))
-    (story,) = find(archive, within=TimeRange(since_ms)).stories
+    (story,) = find_calls(archive, within=TimeRange(since_ms)).summaries
     assert story.sentence.startswith("reserve for order 4711 timed out after 20 ms")
 
 
@@ -139,15 +142,15 @@ def test_the_waiting_calls_follow_the_log_and_ledgers_are_no_calls():
         async with cluster.connect() as connection:
             await shop.stage(connection)
             await Ledgers(connection, "test").append("order/4711", b"4711", keep_ms=1_000)
-            waiting = CallsNeedingAPerson(cluster)
+            waiting = EscalatedCalls(cluster)
             waiting.refresh()
-            assert {story.call_id for story in waiting.stories} == shop.NEEDING_A_PERSON
+            assert {story.call_id for story in waiting.summaries} == shop.NEEDING_A_PERSON
             await shop.give_up_a_charge(connection, "new")
             async for _ in Operator(connection, "ada").done(undo_id(shop.STUCK_UNDO)):
                 pass
             waiting.refresh()
-            assert {story.call_id for story in waiting.stories} == shop.NEEDING_A_PERSON - {shop.STUCK_UNDO} | {"new"}
-            assert find(cluster, "4711").calls == 3
+            assert {story.call_id for story in waiting.summaries} == shop.NEEDING_A_PERSON - {shop.STUCK_UNDO} | {"new"}
+            assert find_calls(cluster, "4711").total == 3
             assert "UNRECOGNIZED" not in json.dumps(make_report(cluster).to_json())
 
     run(scene())
@@ -158,15 +161,15 @@ def test_another_try_of_a_waiting_call_is_counted_without_reading_its_past_again
     archive.say(call(occurred_at_ms=archive.now_ms, max_epochs=2))
     archive.say(timeout(1))
     archive.say(compensation(2, Outcome.FAILED))
-    waiting = CallsNeedingAPerson(archive)
+    waiting = EscalatedCalls(archive)
     waiting.refresh()
-    monkeypatch.setattr("epochfence.audit.escalated_calls.read_stories", None)
+    monkeypatch.setattr("epochfence.audit.escalated_calls.read_summaries", None)
     archive.say(compensation(2, Outcome.FAILED))
     waiting.refresh()
-    assert [story.undo_failures for story in waiting.stories] == [2]
+    assert [story.undo_failures for story in waiting.summaries] == [2]
     archive.say(compensation(2))
     waiting.refresh()
-    assert waiting.stories == []
+    assert waiting.summaries == []
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from epochfence.audit.report import (
+    BUCKET_WIDTHS_MS,
     MAX_BUCKETS,
-    WIDTHS_MS,
     Buckets,
     Distribution,
     NotFinal,
@@ -20,7 +20,7 @@ from epochfence.audit.report import (
     WaitingCall,
     make_report,
 )
-from epochfence.audit.time_ranges import TimeRange, bounds_in, offset_at
+from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds, fetch_offset_for_time
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
@@ -322,7 +322,7 @@ def test_a_range_holds_its_beginning_and_not_its_end() -> None:
         (TimeRange(None, 1_000_000), (0, 0)),
         (TimeRange(2_000_000, None), (4, 4)),
     ):
-        assert tuple(bounds_in(archive, DECISIONS, within)) == offsets
+        assert tuple(fetch_offset_bounds(archive, DECISIONS, within)) == offsets
 
 
 def test_a_history_that_knows_times_is_asked_and_not_read() -> None:
@@ -331,7 +331,7 @@ def test_a_history_that_knows_times_is_asked_and_not_read() -> None:
             return 3
 
     archive = Timed()
-    assert offset_at(archive, DECISIONS, 5) == 3
+    assert fetch_offset_for_time(archive, DECISIONS, 5) == 3
 
 
 def test_a_range_that_holds_nothing_is_wrong_use() -> None:
@@ -380,4 +380,4 @@ def test_there_are_never_too_many_buckets_and_none_is_lost(span_ms: int) -> None
 
 
 def test_each_width_can_be_put_together_from_the_one_before() -> None:
-    assert all(wide % narrow == 0 for narrow, wide in pairwise(WIDTHS_MS))
+    assert all(wide % narrow == 0 for narrow, wide in pairwise(BUCKET_WIDTHS_MS))

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
-from epochfence.audit.render.decision_sentences import SENTENCES, sentence
-from epochfence.audit.render.mermaid import mermaid_diagram
+from epochfence.audit.render.decision_sentences import DECISION_TEMPLATES, explain_decision
+from epochfence.audit.render.mermaid import render_mermaid
 from epochfence.audit.render.timeline import page
 from epochfence.audit.timeline import Timeline, read_timeline, read_timelines
 from epochfence.log.interface import LogRecord
@@ -301,23 +301,23 @@ def test_everything_that_is_decided_in_the_acceptance_cases_has_a_sentence() -> 
         for decision in case["decisions"]:
             decided.add((Verdict(decision["verdict"]), Reason(decision["reason"])))
     assert len(decided) > 15
-    assert decided <= SENTENCES.keys()
+    assert decided <= DECISION_TEMPLATES.keys()
 
 
 def test_every_reason_but_the_two_that_no_fold_gives_has_a_sentence() -> None:
-    told = {reason for _, reason in SENTENCES}
+    told = {reason for _, reason in DECISION_TEMPLATES}
     assert set(Reason) - told == {Reason.REPAIRED, Reason.UNRECOGNIZED}
-    assert {verdict for verdict, _ in SENTENCES} == set(Verdict) - {Verdict.UNRECOGNIZED}
+    assert {verdict for verdict, _ in DECISION_TEMPLATES} == set(Verdict) - {Verdict.UNRECOGNIZED}
 
 
 def test_a_tool_call_for_an_existing_id_is_not_called_a_contradiction() -> None:
-    assert "exists already" in sentence(Log(call(), call(idempotency_key="another")).decisions[-1])
+    assert "exists already" in explain_decision(Log(call(), call(idempotency_key="another")).decisions[-1])
 
 
 def test_a_verdict_of_a_newer_writer_is_said_to_be_unknown() -> None:
     (decision,) = Log(call()).decisions
     decision.verdict = Verdict.UNRECOGNIZED
-    assert sentence(decision) == "UNRECOGNIZED NONE: a newer version of epochfence explains it."
+    assert explain_decision(decision) == "UNRECOGNIZED NONE: a newer version of epochfence explains it."
 
 
 # ---- Mermaid ----------------------------------------------------------------------------------------------------
@@ -335,7 +335,7 @@ def test_a_diagram_of_the_ghost_write(tell: Tell) -> None:
 
 
 def test_no_foreign_text_is_syntax_in_a_diagram() -> None:
-    drawn = mermaid_diagram(of(ghost_write("7", EVIL)))
+    drawn = render_mermaid(of(ghost_write("7", EVIL)))
     ours = re.sub(r"#\d+;|<br/>|->>", "", drawn)
     assert not set('<>"\x1b\u202e;#{}') & set(ours)
 

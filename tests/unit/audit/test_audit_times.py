@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from epochfence.audit.time_ranges import duration_words, parse_duration_ms, parse_time_ms
+from epochfence.audit.time_ranges import format_duration, parse_duration_ms, parse_time_ms
 from epochfence.errors import UsageError
 
 NOW = datetime(2025, 12, 1, 0, 30, tzinfo=UTC)
@@ -111,4 +111,4 @@ def test_a_wrong_duration_is_refused(text: str) -> None:
     ],
 )
 def test_a_duration_in_words(duration_ms: int, words: str) -> None:
-    assert duration_words(duration_ms) == words
+    assert format_duration(duration_ms) == words

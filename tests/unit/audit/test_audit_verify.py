@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.audit.unfoldable_calls import Unverifiable
+from epochfence.audit.unfoldable_calls import UnreplayableCalls
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import FindingKind
 from epochfence.log.interface import TABLE_MAX_BEHIND, LogRecord
@@ -521,8 +521,10 @@ def test_wherever_an_input_was_cut_off_a_sound_log_is_not_called_damaged(topic: 
 def test_calls_that_cannot_be_folded_are_forgotten_as_the_processor_does(
     retention_ms: int, topics: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    used: list[Unverifiable] = []
-    monkeypatch.setattr("epochfence.audit.verify.Unverifiable", lambda _: used.append(Unverifiable()) or used[-1])
+    used: list[UnreplayableCalls] = []
+    monkeypatch.setattr(
+        "epochfence.audit.verify.UnreplayableCalls", lambda _: used.append(UnreplayableCalls()) or used[-1]
+    )
     archive = MemoryArchive(Parameters(retention_ms=retention_ms))
     _lives(archive)
     for topic in topics:

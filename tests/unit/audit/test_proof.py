@@ -11,7 +11,7 @@ from dataclasses import asdict, replace
 import fastavro
 import pytest
 
-from epochfence.audit.call_rules import CallRules
+from epochfence.audit.call_rules import CallInvariantChecker
 from epochfence.audit.verify import prove
 from epochfence.audit.verify_findings import CLAIMS, MAX_FINDINGS, FindingKind, Proof, VoidDecisions
 from epochfence.protocol.admission import Parameters
@@ -251,12 +251,12 @@ def test_one_damage_is_told_once_for_each_call() -> None:
 def test_the_proof_forgets_the_calls_that_the_processor_forgets(monkeypatch: pytest.MonkeyPatch) -> None:
     used = []
 
-    class Watched(CallRules):
+    class Watched(CallInvariantChecker):
         def __init__(self, on_disk: bool) -> None:
             super().__init__(on_disk)
             used.append(self)
 
-    monkeypatch.setattr("epochfence.audit.verify.CallRules", Watched)
+    monkeypatch.setattr("epochfence.audit.verify.CallInvariantChecker", Watched)
     archive = MemoryArchive(Parameters(retention_ms=100))
     for number in range(100):
         archive.say(_now(archive, str(number)))

@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 from structlog.testing import capture_logs
 
-from epochfence.audit.escalated_calls import CallsNeedingAPerson
-from epochfence.audit.rejected_inputs import ranges_in
+from epochfence.audit.escalated_calls import EscalatedCalls
+from epochfence.audit.rejected_inputs import fetch_offset_ranges
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.engine.rejection_log import INTERVAL_S, RejectionLog
 from epochfence.operations.watch import Alarms
@@ -35,7 +35,7 @@ def log_of(*events):
 
 
 def rejections(archive):
-    return read_rejections(archive, ranges_in(archive))
+    return read_rejections(archive, fetch_offset_ranges(archive))
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_in_every_order_an_effect_that_stays_is_reported_and_sending_it_again_un
                 stands = stands or step == "lost"
         if stands:
             stayed += 1
-            reported = [each.result for each in rejections(archive).successes if each.state is EffectState.MAY_STAND]
+            reported = [each.result for each in rejections(archive).successes if each.state is EffectState.MAY_EXIST]
             assert reported, steps
             archive.say(*reported)
             assert compensate(archive, done), steps
@@ -127,7 +127,7 @@ def test_watch_raises_one_alarm_an_hour_also_across_restarts(tmp_path):
     for hours_ago, alarms in ((2, 1), (2, 1), (1, 2)):
         archive.now_ms = (wall_clock_ms() // 3_600_000 - hours_ago) * 3_600_000
         archive.say(LOST)
-        waiting, rejected = CallsNeedingAPerson(archive), RejectionWatch(archive)
+        waiting, rejected = EscalatedCalls(archive), RejectionWatch(archive)
         assert not Alarms(
             waiting, [told.append], tmp_path / "state", notes.append, all_clear=True, rejections=rejected
         ).tell()

@@ -8,9 +8,9 @@ from itertools import product
 import pytest
 
 from epochfence.agents import Fence, NotDone, fenced
-from epochfence.audit.outcome_counts import Overview
-from epochfence.audit.search import find
-from epochfence.audit.stories import read_conversation, read_stories, with_events
+from epochfence.audit.outcome_counts import CallIndex
+from epochfence.audit.search import find_calls
+from epochfence.audit.stories import fetch_input_events, read_conversation, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.operations.publishing.store import OutcomeStore
 from epochfence.protocol.conventions.relations import undo_id
@@ -56,12 +56,12 @@ async def repeat_a_step(shop, endings, hours=0.05):
 async def test_the_audit_gives_each_call_its_own_outcome(shop, endings):
     call_id = await repeat_a_step(shop, endings)
     expected = [STATES[ending] for ending in endings]
-    assert [story.state for story in read_stories(shop.cluster, [call_id])] == expected
-    assert [story.state for story in find(shop.cluster, "order").stories] == expected
-    with Overview() as overview:
+    assert [story.state for story in read_summaries(shop.cluster, [call_id])] == expected
+    assert [story.state for story in find_calls(shop.cluster, "order").summaries] == expected
+    with CallIndex() as overview:
         for committed in shop.cluster.decisions():
-            overview.take(committed.decision)
-        assert overview.by_tool()["order"] == Counter(expected)
+            overview.add(committed.decision)
+        assert overview.count_by_tool()["order"] == Counter(expected)
 
 
 @pytest.mark.parametrize("endings", ENDINGS, ids=", ".join)
@@ -69,7 +69,7 @@ async def test_the_audit_gives_each_call_its_own_outcome(shop, endings):
 async def test_the_record_of_an_id_is_its_newest_call_whose_effect_stands(shop, tmp_path, endings):
     call_id = await repeat_a_step(shop, endings)
     decisions = [one.decision for one in shop.cluster.decisions() if one.decision.status is not None]
-    decided = [next(with_events(shop.cluster, one.input.partition, [one])) for one in decisions]
+    decided = [next(fetch_input_events(shop.cluster, one.input.partition, [one])) for one in decisions]
     incarnations = sorted({one.incarnation for one in decisions if one.call_id == call_id})
     chosen = max((at for at, ending in enumerate(endings) if ending == "done"), default=-1)
     undos_first = sorted(decided, key=lambda pair: pair[0].call_id == call_id)
@@ -90,8 +90,8 @@ async def test_the_record_of_an_id_is_its_newest_call_whose_effect_stands(shop, 
 @scene(retention_ms=RETENTION_MS)
 async def test_an_undo_in_the_range_brings_only_its_own_success(shop):
     call_id = await repeat_a_step(shop, ["rolled back", "rolled back"], hours=1)
-    second = read_stories(shop.cluster, [call_id])[-1]
-    (story,) = read_stories(shop.cluster, [undo_id(call_id)], second.began_ms)
+    second = read_summaries(shop.cluster, [call_id])[-1]
+    (story,) = read_summaries(shop.cluster, [undo_id(call_id)], second.began_ms)
     assert (story.incarnation, story.state) == (second.incarnation, State.UNDONE)
 
 
@@ -107,9 +107,9 @@ async def test_a_conversation_lacks_the_call_that_another_has_made_with_its_expi
 
 @pytest.mark.parametrize("is_written_between", [True, False])
 def test_two_cancelled_calls_with_one_id_count_twice(is_written_between):
-    with Overview() as overview:
+    with CallIndex() as overview:
         for _ in range(2):
-            overview.take(Log().say(timeout(1)))
+            overview.add(Log().say(timeout(1)))
             if is_written_between:
-                overview.by_tool()
-        assert overview.by_tool()[""] == {State.FAILED: 2}
+                overview.count_by_tool()
+        assert overview.count_by_tool()[""] == {State.FAILED: 2}

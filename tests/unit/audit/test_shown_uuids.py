@@ -10,10 +10,10 @@ import pytest
 
 from epochfence.agents import Fence, NotDone, fenced, this_call
 from epochfence.audit import read_timeline
-from epochfence.audit.erasure import WithoutBodies
-from epochfence.audit.export_reading import DirectoryArchive
+from epochfence.audit.erasure import ErasedLogView
+from epochfence.audit.export_reading import ExportSource
 from epochfence.audit.render.timeline import page
-from epochfence.audit.search import find
+from epochfence.audit.search import find_calls
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.clients import MemoryJournal, Planner, ToolGateway
 from epochfence.protocol.admission import Parameters
@@ -32,7 +32,7 @@ STEP = "step/chat/1/a/0"
 
 
 def all_stories(archive):
-    return find(archive, within=TimeRange(1), most=1_000).stories
+    return find_calls(archive, within=TimeRange(1), limit=1_000).summaries
 
 
 def make_tools(note):
@@ -115,7 +115,7 @@ def staged():
 @pytest.mark.parametrize("is_erased", [False, True], ids=["log", "archive without bodies"])
 def test_each_call_shows_what_its_tool_got_and_a_transaction_or_rollback_shows_none(staged, is_erased):
     cluster, got = staged
-    stories = all_stories(WithoutBodies(cluster, 2**60) if is_erased else cluster)
+    stories = all_stories(ErasedLogView(cluster, 2**60) if is_erased else cluster)
     assert {story.call_id: story.uuid for story in stories if story.uuid} == got
     assert {story.tool for story in stories if not story.uuid} == {"transaction", "rollback"}
 
@@ -133,7 +133,7 @@ def test_each_call_is_found_by_its_uuid_in_any_form(staged):
     cluster, got = staged
     forms = cycle([str, str.upper, lambda uuid: uuid.replace("-", ""), "{{{}}}".format])
     for (call_id, uuid), form in zip(got.items(), forms, strict=False):
-        assert [story.call_id for story in find(cluster, form(uuid)).stories] == [call_id]
+        assert [story.call_id for story in find_calls(cluster, form(uuid)).summaries] == [call_id]
 
 
 @pytest.mark.parametrize("words", ["find seat", "find seat --json", f"timeline {STEP}", f"timeline {STEP} --json"])
@@ -151,13 +151,13 @@ def test_it_is_made_from_nothing_that_tells_an_unlogged_value(staged):
     # A key with the value is in the id as a slow digest. So a guess costs as much with the UUID as with the id.
     assert enrolled.idempotency_key == enrolled.call_id
     assert enrolled.call_id.startswith("key/enrol/secret-")
-    assert not find(cluster, uuid_of(f"key/enrol/{CARD}")).stories
+    assert not find_calls(cluster, uuid_of(f"key/enrol/{CARD}")).summaries
     assert len({story.uuid for story in charged}) == 2
 
 
 def test_an_alert_has_no_uuid_because_it_would_confirm_a_guess_of_a_planners_key(staged):
     cluster, got = staged
-    (story,) = find(cluster, "with a key").stories
+    (story,) = find_calls(cluster, "with a key").summaries
     assert got["with a key"] not in str(story) + json.dumps(story.to_json())
 
 
@@ -198,12 +198,12 @@ def test_a_uuid_does_not_find_a_later_call_with_the_same_id():
     archive.now_ms += 3_600_000
     archive.say(call(call_id="other", occurred_at_ms=archive.now_ms))
     archive.say(call(occurred_at_ms=archive.now_ms))
-    found = find(archive, uuid_of("7@0"))
-    assert ([story.incarnation for story in found.stories], found.calls) == ([0], 1)
+    found = find_calls(archive, uuid_of("7@0"))
+    assert ([story.incarnation for story in found.summaries], found.total) == ([0], 1)
 
 
 def test_an_export_of_the_first_release_shows_the_uuid_of_each_calls_own_key():
-    archive = DirectoryArchive(Path(__file__).parents[2] / "replay/golden/rules-1-incident")
+    archive = ExportSource(Path(__file__).parents[2] / "replay/golden/rules-1-incident")
     stories = [story for story in all_stories(archive) if story.incarnation is not None]
     assert any(story.given_up_by for story in stories)
     for story in [story for story in stories if story.given_up_by][:5]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.audit.verify import prove, prove_into
+from epochfence.audit.verify import prove, verify_partitions
 from epochfence.audit.verify_findings import FindingKind, Proof
 from epochfence.cli._audit_verify import report
 from epochfence.errors import EpochfenceError, LogError
@@ -64,6 +64,6 @@ def test_a_second_undo_is_a_fault_unless_it_is_for_a_new_call(again, found):
 
 def test_a_worker_hands_its_undo_calls_over():
     whole, part = Proof("m."), Proof("m.")
-    prove_into(part, Undos().begin("car", "0 3 trip"), [0], at_rest=True)
+    verify_partitions(part, Undos().begin("car", "0 3 trip"), [0], at_rest=True)
     whole.add_all(part)
     assert [undo.call_id for undo in whole.undos] == ["undo/car"]

@@ -62,7 +62,7 @@ def test_only_a_call_after_the_caller_has_left_replaces_a_rerun(entries, later):
 def test_a_success_is_read_again_after_a_new_request_for_its_id():
     index = index_of([A, B])
     index.succeeded = {"a", "b"}
-    index.take(LedgerRecord(3, 0, A))
+    index.apply(LedgerRecord(3, 0, A))
     assert index.succeeded == {"b"}
 
 

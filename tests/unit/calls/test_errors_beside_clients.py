@@ -7,7 +7,7 @@ import pytest
 from pydantic import SecretStr
 
 from epochfence.agents import fenced, is_refusal
-from epochfence.audit.search import find
+from epochfence.audit.search import find_calls
 from tests.support.logs.shop import scene
 
 SECRET = "zq81-made-up-7731"
@@ -42,8 +42,8 @@ async def replayed_by(shop, tools, *args):
             with pytest.raises(DeclinedError) as raised:
                 await tools[0](*args)
             await invoice()
-    assert find(shop.cluster, "DeclinedError").stories
-    assert not find(shop.cluster, SECRET[:9]).stories
+    assert find_calls(shop.cluster, "DeclinedError").summaries
+    assert not find_calls(shop.cluster, SECRET[:9]).summaries
     return raised.value
 
 

@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from epochfence.agents import fenced, is_refusal
-from epochfence.audit.search import find
+from epochfence.audit.search import find_calls
 from epochfence.clients import Failed, MemoryJournal, Planner, ToolGateway
 from epochfence.errors import UsageError
 from tests.support.logs.http_errors import raise_status
@@ -28,7 +28,7 @@ async def test_a_declared_refusal_costs_one_request_and_frees_its_key(shop, in_d
     assert isinstance(heard, httpx.HTTPError)
     assert (len(backend.sent), backend.undos, shop.for_a_person(), took < 1) == (1, [], [], True)
     assert await book(12) == "booked"
-    assert not find(shop.cluster, "made-up-key").stories
+    assert not find_calls(shop.cluster, "made-up-key").summaries
 
 
 @scene
@@ -177,7 +177,7 @@ async def test_a_caller_with_other_arguments_begins_no_try(shop):
     backend.plans.clear()
     assert await shop.ask(fence, book, 14) == "booked"
     (uuid,) = backend.rows
-    (story,) = find(shop.cluster, uuid).stories
+    (story,) = find_calls(shop.cluster, uuid).summaries
     assert b'"seat":14' in story.arguments
 
 
@@ -201,7 +201,7 @@ async def test_a_call_that_was_resent_after_a_lookup_can_be_found(shop):
     book = backend.tool(in_doubt="finish", lookup=backend.find)
     await play(shop, book)
     await play(shop, Backend([504]).tool(**BY_KEY, name="other"))
-    (story,) = find(shop.cluster, "resent").stories
+    (story,) = find_calls(shop.cluster, "resent").summaries
     assert (story.tool, story.finished_by) == ("book", "another try")
     assert "resent after its lookup found nothing" in story.cause
 

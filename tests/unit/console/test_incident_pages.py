@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from epochfence.audit.escalated_calls import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.console.charts import time_charts
 from epochfence.console.first_page import LogFollower
 from epochfence.console.pages import Pages
@@ -164,11 +164,11 @@ def test_a_rolled_back_call_moves_to_the_group_of_its_newest_error():
     archive.say(result(1, **open_call(archive, "7")))
     undo = open_call(archive, "undo/7")
     archive.say(timeout(1, call_id="undo/7"))
-    waiting = CallsNeedingAPerson(archive)
+    waiting = EscalatedCalls(archive)
     for error in ("ConnectError", "HTTPError"):
         fail_undo(archive, undo, f"error: {error}", "")
         waiting.refresh()
-        assert [cause_key(story) for story in waiting.stories] == [f"undo-failed-{error}"]
+        assert [cause_key(story) for story in waiting.summaries] == [f"undo-failed-{error}"]
 
 
 def test_the_second_chart_shows_the_minutes_of_a_short_outage_in_a_busy_day():

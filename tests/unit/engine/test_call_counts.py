@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from epochfence.audit.stories import stories_in
+from epochfence.audit.stories import build_summaries
 from epochfence.engine.process.call_counts import CallCounts
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.running_hash import RunningChain
@@ -78,7 +78,7 @@ class Recount:
     def escalated_in_the_audit(self) -> int:
         decoder = OutputDecoder(NoLookup())
         decided = ((decoder.decision(record.value), None) for record in self.log.topics[FACTS.decisions_topic])
-        newest = {story.call_id: story for story in stories_in(decided)}
+        newest = {story.call_id: story for story in build_summaries(decided)}
         return sum(newest[call_id].state == "needs a person" for call_id in self.table)
 
     def counted(self, standing: CallCounts) -> tuple[int, int, int, int, int | None]:

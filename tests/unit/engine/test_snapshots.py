@@ -5,7 +5,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from epochfence.audit.verify_snapshots import SnapshotCheck
+from epochfence.audit.verify_snapshots import SnapshotChecker
 from epochfence.engine import snapshots
 from epochfence.engine.snapshots import SnapshotWriter, read_entries
 from epochfence.engine.task import PartitionTask, TaskState
@@ -111,9 +111,9 @@ class RandomLog:
         self.records[index] = with_snapshot(self.records[index], change(header))
 
     def audit(self):
-        check = SnapshotCheck()
+        check = SnapshotChecker()
         runs = DecisionReader(self.log, TOPIC, DECODER).runs(self.log.bounds(TOPIC))
-        faults = [check.fault_in(run.decisions, run.decisions[-1].decision.checkpoint) for run in runs]
+        faults = [check.check_transaction(run.decisions, run.decisions[-1].decision.checkpoint) for run in runs]
         return list(filter(None, faults))
 
 

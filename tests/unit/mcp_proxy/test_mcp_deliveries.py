@@ -5,8 +5,8 @@ import itertools
 
 import pytest
 
-from epochfence.audit.outcome_counts import Wanted
-from epochfence.audit.search import find
+from epochfence.audit.outcome_counts import OutcomeFilter
+from epochfence.audit.search import find_calls
 from epochfence.calls.finishing import deliveries
 from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
 from epochfence.errors import UsageError
@@ -34,7 +34,9 @@ def elsewhere(world):
 
 def finished(world):
     """What `audit find --finished` shows."""
-    return [story.finished_by for story in find(world.cluster, wanted=Wanted(finished=True)).stories]
+    return [
+        story.finished_by for story in find_calls(world.cluster, call_filter=OutcomeFilter(finished=True)).summaries
+    ]
 
 
 async def die_during_a_call(client):

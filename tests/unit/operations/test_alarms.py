@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from epochfence.audit.escalated_calls import CallsNeedingAPerson
+from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.errors import UsageError
 from epochfence.operations import watch as alarms
 from epochfence.operations.watch import Alarms
@@ -32,7 +32,7 @@ ALARM = ("attention", "7", "needs a person")
 
 
 def watcher(log, *pagers, state=None, all_clear=True):
-    return Alarms(CallsNeedingAPerson(log), pagers, state, lambda line: None, all_clear=all_clear)
+    return Alarms(EscalatedCalls(log), pagers, state, lambda line: None, all_clear=all_clear)
 
 
 @pytest.mark.parametrize("all_clear", [True, False])

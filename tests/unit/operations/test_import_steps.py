@@ -5,7 +5,7 @@ from itertools import compress, product
 
 import pytest
 
-from epochfence.audit.archive import FileArchive
+from epochfence.audit.archive import FileSource
 from epochfence.audit.export import export
 from epochfence.audit.verify import prove
 from epochfence.errors import UsageError
@@ -53,9 +53,9 @@ def log_with_a_registry():
 def test_a_file_takes_events_that_need_a_registry(tmp_path):
     export(log_with_a_registry(), tmp_path / "backup")
     import_to_file(ImportSource(tmp_path / "backup", "m.", lambda words: None), tmp_path / "log")
-    proof = prove(FileArchive(tmp_path / "log"), at_rest=True)
+    proof = prove(FileSource(tmp_path / "log"), at_rest=True)
     assert (proof.findings, proof.unverified, proof.refolded) == ([], [], 3)
-    assert export(FileArchive(tmp_path / "log"), tmp_path / "again").registry_schemas.keys() == {"5"}
+    assert export(FileSource(tmp_path / "log"), tmp_path / "again").registry_schemas.keys() == {"5"}
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.audit.render.decision_sentences import sentence
+from epochfence.audit.render.decision_sentences import explain_decision
 from epochfence.clients import Compensating, Planner
 from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.protocol.vocabulary import Cause, Reason
@@ -22,8 +22,11 @@ def test_a_question_about_the_state_of_a_call_is_no_incident() -> None:
         *_, known = [found.decision for found in cluster.decisions("7")]
         (unknown,) = [found.decision for found in cluster.decisions("8")]
         asked = "A client asked how the call stands"
-        assert (known.reason, sentence(known)) == (Reason.WRONG_INCARNATION, f"{asked}. This changes nothing.")
-        assert (unknown.reason, sentence(unknown)) == (Reason.UNKNOWN_CALL, f"{asked}, and there is no such call.")
+        assert (known.reason, explain_decision(known)) == (Reason.WRONG_INCARNATION, f"{asked}. This changes nothing.")
+        assert (unknown.reason, explain_decision(unknown)) == (
+            Reason.UNKNOWN_CALL,
+            f"{asked}, and there is no such call.",
+        )
 
     run(scene())
 
@@ -31,4 +34,4 @@ def test_a_question_about_the_state_of_a_call_is_no_incident() -> None:
 def test_an_event_for_another_incarnation_is_explained_as_such() -> None:
     for event in (timeout(1, incarnation=5), timeout(2, incarnation=5, cause=Cause.OPERATOR)):
         *_, decision = Log(call(), timeout(1), event).decisions
-        assert sentence(decision).startswith("Rejected: it belongs to another call with this call_id")
+        assert explain_decision(decision).startswith("Rejected: it belongs to another call with this call_id")

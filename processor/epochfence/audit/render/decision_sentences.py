@@ -17,33 +17,33 @@ from epochfence.stories.commands import Advice, tool_option
 from epochfence.stories.sentences import describe_orphan, function_name
 
 
-def plain(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escape control characters, bidirectional marks and line breaks."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
 
 
-def shortened(text: str, characters: int) -> str:
+def truncate(text: str, max_chars: int) -> str:
     """Escape unprintable characters, then truncate with an ellipsis."""
-    shown = plain(text)
-    if len(shown) <= characters:
-        return shown
-    return shown[: characters - 1] + "…"
+    escaped = escape_unprintable(text)
+    if len(escaped) <= max_chars:
+        return escaped
+    return escaped[: max_chars - 1] + "…"
 
 
-def html(text: str) -> str:
-    return escape(plain(text), quote=True)
+def escape_html(text: str) -> str:
+    return escape(escape_unprintable(text), quote=True)
 
 
-def mermaid(text: str) -> str:
+def escape_mermaid(text: str) -> str:
     """Replace anything that could be Mermaid syntax with a numeric entity."""
-    return "".join(c if c.isalnum() or c in " _.,()-?" else f"#{ord(c)};" for c in plain(text))
+    return "".join(c if c.isalnum() or c in " _.,()-?" else f"#{ord(c)};" for c in escape_unprintable(text))
 
 
-_BROKEN_KEY = "it is the second OK for one key: an operator has answered too, or the undo ran twice."
+_DOUBLE_COMPENSATION_TEXT = "it is the second OK for one key: an operator has answered too, or the undo ran twice."
 
-SENTENCES: dict[tuple[Verdict, Reason], str] = {
+DECISION_TEMPLATES: dict[tuple[Verdict, Reason], str] = {
     (Verdict.OPEN, Reason.NONE): "Opened: epoch {live} is live, and the tool may run.",
     (Verdict.FENCE, Reason.NONE): "Fenced: epoch {live} is live now. Answers for older epochs are rejected.",
     (
@@ -60,7 +60,10 @@ SENTENCES: dict[tuple[Verdict, Reason], str] = {
         Verdict.COMMIT,
         Reason.NONE,
     ): "Committed: the {by} of epoch {committed} decides the call. Its outcome is {outcome}.",
-    (Verdict.COMMIT, Reason.DOUBLE_COMPENSATION): f"Committed by the {{by}} of epoch {{committed}}, but {_BROKEN_KEY}",
+    (
+        Verdict.COMMIT,
+        Reason.DOUBLE_COMPENSATION,
+    ): f"Committed by the {{by}} of epoch {{committed}}, but {_DOUBLE_COMPENSATION_TEXT}",
     (
         Verdict.SETTLE,
         Reason.NONE,
@@ -68,7 +71,7 @@ SENTENCES: dict[tuple[Verdict, Reason], str] = {
     (
         Verdict.SETTLE,
         Reason.DOUBLE_COMPENSATION,
-    ): f"Settled: any late effect is undone in epoch {{live}}, but {_BROKEN_KEY}",
+    ): f"Settled: any late effect is undone in epoch {{live}}, but {_DOUBLE_COMPENSATION_TEXT}",
     (Verdict.ESCALATE, Reason.EPOCHS_EXHAUSTED): "Escalated: no epoch is left, so a person must act.",
     (Verdict.REJECT, Reason.STALE_EPOCH): "Rejected: epoch {epoch} is over, and epoch {live} is live.",
     (Verdict.REJECT, Reason.FUTURE_EPOCH): ("Rejected: epoch {epoch} has not begun. Epoch {live} is live."),
@@ -92,7 +95,7 @@ SENTENCES: dict[tuple[Verdict, Reason], str] = {
     (Verdict.REJECT, Reason.WRONG_INCARNATION): (
         "Rejected: it belongs to another call with this call_id. The incarnation of this call is {incarnation}."
     ),
-    (Verdict.REJECT, Reason.DOUBLE_COMPENSATION): f"Rejected: {_BROKEN_KEY}",
+    (Verdict.REJECT, Reason.DOUBLE_COMPENSATION): f"Rejected: {_DOUBLE_COMPENSATION_TEXT}",
     (Verdict.REJECT, Reason.EXPIRED): "Rejected: the event is too old. Its call may have run already and be forgotten.",
     (
         Verdict.REJECT,
@@ -104,37 +107,37 @@ SENTENCES: dict[tuple[Verdict, Reason], str] = {
 """A template for each (verdict, reason) that the processor gives an event."""
 
 
-_QUESTIONS = {
+_STATE_QUERY_TEMPLATES = {
     Reason.WRONG_INCARNATION: "A client asked how the call stands. This changes nothing.",
     Reason.UNKNOWN_CALL: "A client asked how the call stands, and there is no such call.",
 }
-_KEPT = {
+_KEPT_TEMPLATES = {
     Closer.PERSON: "Kept: a person has decided that the effect stays. Epoch {live} closes the call.",
     Closer.FENCE: "Kept: the fence has taken the late success as the answer. Epoch {live} closes the call.",
 }
 
 
-def sentence(decision: Decision) -> str:
+def explain_decision(decision: Decision) -> str:
     """Explain a decision in plain English. The result contains no client-supplied text."""
-    template = SENTENCES.get(
+    template = DECISION_TEMPLATES.get(
         (decision.verdict, decision.reason), "{verdict} {reason}: a newer version of epochfence explains it."
     )
     if decision.is_question:
-        template = _QUESTIONS[decision.reason]
+        template = _STATE_QUERY_TEMPLATES[decision.reason]
     elif decision.reason is Reason.CONFLICT and decision.event is EventType.TOOL_CALL:
         template = "Rejected: a call with this call_id exists already. Its sender learns how that call stands."
     elif state_after(decision) is State.KEPT:
-        template = _KEPT[closing_of(decision).by]
+        template = _KEPT_TEMPLATES[closing_of(decision).by]
     elif decision.verdict is Verdict.FENCE and prepares_keeping(decision):
         return f"Fenced: epoch {decision.live_epoch} is live now, so that an operator can close the call. No undo runs."
     sentences = [
         template.format(
             live=decision.live_epoch,
-            epoch=_none(decision.epoch),
-            committed=_none(decision.committed_epoch),
+            epoch=_format_optional(decision.epoch),
+            committed=_format_optional(decision.committed_epoch),
             by="result" if decision.committed_by is None else str(decision.committed_by).lower(),
-            outcome=_none(decision.committed_outcome),
-            incarnation=_none(decision.incarnation),
+            outcome=_format_optional(decision.committed_outcome),
+            incarnation=_format_optional(decision.incarnation),
             verdict=decision.verdict,
             reason=decision.reason,
         )
@@ -148,7 +151,7 @@ def sentence(decision: Decision) -> str:
     return " ".join(sentences)
 
 
-def released(dispatch: Dispatch) -> str:
+def format_dispatch(dispatch: Dispatch) -> str:
     """Describe a dispatch. The result contains unescaped client-supplied text, such as the tool name and key."""
     arguments = "no arguments" if dispatch.arguments is None else f"{len(dispatch.arguments)} B of arguments"
     runner = ""
@@ -160,85 +163,87 @@ def released(dispatch: Dispatch) -> str:
     )
 
 
-_NAMED = 5
-_NAME_CHARACTERS = 40
+_MAX_NAMES_SHOWN = 5
+_MAX_NAME_CHARS = 40
 
 
-def standing_effects(by_tool: Mapping[str | None, int]) -> str:
+def format_outstanding_effects(count_by_tool: Mapping[str | None, int]) -> str:
     """Summarize how many calls of each tool have an outstanding effect. `count_by_tool` must not be empty."""
-    count = sum(by_tool.values())
-    many = f"{count:,} call{' has' if count == 1 else 's have'} an effect that may still stand"
-    tools = sorted(by_tool.items(), key=lambda pair: (-pair[1], pair[0] or ""))
+    count = sum(count_by_tool.values())
+    headline = f"{count:,} call{' has' if count == 1 else 's have'} an effect that may still stand"
+    tools = sorted(count_by_tool.items(), key=lambda pair: (-pair[1], pair[0] or ""))
     if len(tools) == 1:
         # Insert the tool before "has" or "have".
-        return many.replace(" ha", f" of {_name(tools[0][0], 'an unknown tool')} ha", 1)
-    named = [f"{number:,} of {_name(tool, 'an unknown tool')}" for tool, number in tools[:_NAMED]]
-    others = sum(number for _, number in tools[_NAMED:])
-    return f"{many}: {', '.join(named)}{f', {others:,} of other tools' if others else ''}"
+        return headline.replace(" ha", f" of {_format_tool(tools[0][0], 'an unknown tool')} ha", 1)
+    parts = [
+        f"{tool_count:,} of {_format_tool(tool, 'an unknown tool')}" for tool, tool_count in tools[:_MAX_NAMES_SHOWN]
+    ]
+    other_count = sum(tool_count for _, tool_count in tools[_MAX_NAMES_SHOWN:])
+    return f"{headline}: {', '.join(parts)}{f', {other_count:,} of other tools' if other_count else ''}"
 
 
-def advice(
-    by_tool: Mapping[str | None, int], without_undo: Collection[str] = (), log_options: str = ""
+def suggest_commands(
+    count_by_tool: Mapping[str | None, int], without_undo: Collection[str] = (), log_options: str = ""
 ) -> list[Advice]:
     """Suggest a command for each of the tools with the most affected calls."""
     steps = []
-    for tool in sorted(filter(None, by_tool), key=lambda tool: (-by_tool[tool], tool))[:_NAMED]:
-        chosen = tool_option(tool)
-        log = f" {log_options}".rstrip()
-        lists = f"epochfence audit find --outcome needs-a-person {chosen}{log}"
+    for tool in sorted(filter(None, count_by_tool), key=lambda tool: (-count_by_tool[tool], tool))[:_MAX_NAMES_SHOWN]:
+        tool_flag = tool_option(tool)
+        log_flags = f" {log_options}".rstrip()
+        list_command = f"epochfence audit find --outcome needs-a-person {tool_flag}{log_flags}"
         if tool in without_undo:
-            when = f"{_name(tool, '')} has no undo. To list its calls, and close each with --done or --keep"
-            steps.append(Advice(when, lists))
+            purpose = f"{_format_tool(tool, '')} has no undo. To list its calls, and close each with --done or --keep"
+            steps.append(Advice(purpose, list_command))
         elif function_name(tool) == TRANSACTION:  # whether it can be undone depends on its calls
-            steps.append(Advice(f"To list the calls of {_name(tool, '')}, each with its commands", lists))
+            steps.append(Advice(f"To list the calls of {_format_tool(tool, '')}, each with its commands", list_command))
         else:
-            when = f"To resolve {_name(tool, '')}, start with this dry run (--ids FILE selects calls)"
-            steps.append(Advice(when, f"epochfence resolve {chosen}{log}"))
+            purpose = f"To resolve {_format_tool(tool, '')}, start with this dry run (--ids FILE selects calls)"
+            steps.append(Advice(purpose, f"epochfence resolve {tool_flag}{log_flags}"))
     return steps
 
 
-def alarm(
-    by_tool: Mapping[str | None, int],
+def format_alert(
+    count_by_tool: Mapping[str | None, int],
     flagged: Mapping[str | None, int],
     without_undo: Collection[str] = (),
     log_options: str = "",
 ) -> str:
     """Combine the summary and advice in one line. `flagged` counts, per tool, the calls that need a manual undo."""
-    others = {tool: count for tool, count in by_tool.items() if count > flagged.get(tool, 0)}
-    steps = advice(others, without_undo, log_options)
-    words = [standing_effects(by_tool), *(f"{step.when}: `{step.command}`" for step in steps)]
-    return ". ".join([*words, only_flagged(sum(flagged.values()))] if flagged else words)
+    resolvable = {tool: count for tool, count in count_by_tool.items() if count > flagged.get(tool, 0)}
+    steps = suggest_commands(resolvable, without_undo, log_options)
+    sentences = [format_outstanding_effects(count_by_tool), *(f"{step.when}: `{step.command}`" for step in steps)]
+    return ". ".join([*sentences, format_manual_undo_advice(sum(flagged.values()))] if flagged else sentences)
 
 
-def only_flagged(count: int) -> str:
-    those = "One of them was" if count == 1 else f"{count:,} of them were"
+def format_manual_undo_advice(count: int) -> str:
+    subject = "One of them was" if count == 1 else f"{count:,} of them were"
     return (
-        f"{those} decided under rules 1, so no command can compensate them again: find the idempotency key in the "
+        f"{subject} decided under rules 1, so no command can compensate them again: find the idempotency key in the "
         "call's timeline, and undo the effect by hand if it still exists"
     )
 
 
-def was_not_final(tool: str | None, calls: int, sources: Sequence[str]) -> str:
+def format_non_final_undo_warning(tool: str | None, call_count: int, sources: Sequence[str]) -> str:
     """Warn about successes after a compensation declared final. Possibly only the message was late, not the effect."""
-    of_tool = _name(tool, "an unknown tool")
-    named = ", ".join(shortened(source, _NAME_CHARACTERS) for source in sources[:_NAMED])
+    tool_name = _format_tool(tool, "an unknown tool")
+    source_names = ", ".join(truncate(source, _MAX_NAME_CHARS) for source in sources[:_MAX_NAMES_SHOWN])
     more = ""
-    if len(sources) > _NAMED:
-        more = f" and {len(sources) - _NAMED} more"
+    if len(sources) > _MAX_NAMES_SHOWN:
+        more = f" and {len(sources) - _MAX_NAMES_SHOWN} more"
     return (
-        f"{calls:,} call{'' if calls == 1 else 's'} of {of_tool} had a success after the OK of the compensator "
-        f"{named or '(unknown)'}{more}, although orphans=REPORT says that this OK is final. If the resource does not "
-        f"refuse late runs, open calls of {of_tool} with orphans=COMPENSATE"
+        f"{call_count:,} call{'' if call_count == 1 else 's'} of {tool_name} had a success after the OK of the compensator "
+        f"{source_names or '(unknown)'}{more}, although orphans=REPORT says that this OK is final. If the resource does not "
+        f"refuse late runs, open calls of {tool_name} with orphans=COMPENSATE"
     )
 
 
-def _name(said: str | None, unknown: str) -> str:
-    if said is None:
-        return unknown
-    return shortened(said, _NAME_CHARACTERS)
+def _format_tool(tool: str | None, fallback: str) -> str:
+    if tool is None:
+        return fallback
+    return truncate(tool, _MAX_NAME_CHARS)
 
 
-def _none(value: object) -> str:
+def _format_optional(value: object) -> str:
     if value is None:
         return "none"
     return str(value)

@@ -13,21 +13,21 @@ from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from epochfence.audit.render.decision_sentences import plain, released, shortened
-from epochfence.audit.render.sections import story_fields
-from epochfence.audit.time_ranges import duration_words, when
+from epochfence.audit.render.decision_sentences import escape_unprintable, format_dispatch, truncate
+from epochfence.audit.render.sections import iter_summary_fields
+from epochfence.audit.time_ranges import format_duration, format_timestamp
 from epochfence.stories import State, bodies, causes, commands, sentences
 
 if TYPE_CHECKING:
     from jinja2 import Environment
 
-_MOST_ROWS = 50
-_ONE_LINE_CHARACTERS = 120
-_BODY_CHARACTERS = 20_000
+_MAX_ROWS = 50
+_MAX_SINGLE_LINE_CHARS = 120
+_MAX_BODY_CHARS = 20_000
 
 
-def make_page(
-    name: str, filters: Mapping[str, Callable[..., Any]] | None = None, *, served: bool = False, **values: Any
+def render_page(
+    name: str, filters: Mapping[str, Callable[..., Any]] | None = None, *, served: bool = False, **context: Any
 ) -> str:
     """Render `name`.html with `name`.css and `name`.js inlined. `filters` are additional Jinja filters.
 
@@ -35,23 +35,23 @@ def make_page(
     """
     from markupsafe import Markup
 
-    environment = _environment()
+    environment = _get_environment()
     environment.filters.update(filters or {})
-    style = _source("page.css") + _source(f"{name}.css") + (_source("served.css") if served else "")
-    script = _source(f"{name}.js")
-    policy = f"default-src 'none'; style-src '{_hash(style)}'; script-src '{_hash(script)}'; base-uri 'none'; "
+    style = _load_asset("page.css") + _load_asset(f"{name}.css") + (_load_asset("served.css") if served else "")
+    script = _load_asset(f"{name}.js")
+    policy = f"default-src 'none'; style-src '{_compute_csp_hash(style)}'; script-src '{_compute_csp_hash(script)}'; base-uri 'none'; "
     policy += "form-action 'self'; connect-src 'self'" if served else "form-action 'none'"
-    own = {"policy": Markup(policy), "style": Markup(style), "script": Markup(script), "served": served}
+    page_context = {"policy": Markup(policy), "style": Markup(style), "script": Markup(script), "served": served}
     # `asked` holds the query parameters that prefill the search form.
-    return environment.get_template(f"{name}.html").render({"asked": {}} | values | own)
+    return environment.get_template(f"{name}.html").render({"asked": {}} | context | page_context)
 
 
 @cache
-def _source(file: str) -> str:
+def _load_asset(file: str) -> str:
     """Return a CSS or JavaScript file from the templates, or an empty string if it does not exist."""
     from jinja2 import TemplateNotFound
 
-    environment = _environment()
+    environment = _get_environment()
     assert environment.loader is not None
     try:
         return environment.loader.get_source(environment, file)[0]
@@ -60,38 +60,38 @@ def _source(file: str) -> str:
 
 
 @cache
-def _environment() -> Environment:
+def _get_environment() -> Environment:
     """Jinja is imported lazily, because most subcommands render no HTML."""
     from jinja2 import Environment, PackageLoader, StrictUndefined
 
     environment = Environment(
         autoescape=True,
-        finalize=lambda value: plain(value) if type(value) is str else value,
+        finalize=lambda value: escape_unprintable(value) if type(value) is str else value,
         keep_trailing_newline=True,
         loader=PackageLoader("epochfence.audit.render"),
         lstrip_blocks=True,
         trim_blocks=True,
         undefined=StrictUndefined,
     )
-    environment.globals.update(states=list(State), most_rows=_MOST_ROWS, story_fields=story_fields)
+    environment.globals.update(states=list(State), most_rows=_MAX_ROWS, story_fields=iter_summary_fields)
     environment.filters.update(
-        age=_age,
+        age=_format_age,
         as_text=bodies.as_text,
         cause_text=causes.cause_text,
         dashed=lambda state: state.replace(" ", "-"),
-        duration=duration_words,
-        lines=_lines,
+        duration=format_duration,
+        lines=_format_body_lines,
         next_steps=commands.next_steps,
-        released=released,
+        released=format_dispatch,
         roughly=sentences.duration,
-        shortened=shortened,
+        shortened=truncate,
         thousands="{:,}".format,
-        when=when,
+        when=format_timestamp,
     )
     return environment
 
 
-def _age(ms: int) -> str:
+def _format_age(ms: int) -> str:
     """Format an age without seconds, so that a live page does not change on every refresh."""
     if ms < 60_000:
         return "< 1 min"
@@ -100,15 +100,15 @@ def _age(ms: int) -> str:
     return sentences.duration(ms - ms % 60_000)
 
 
-def _lines(value: Any) -> list[str]:
+def _format_body_lines(value: Any) -> list[str]:
     """Format arguments or a result as lines: short values on one line, longer ones indented, huge ones truncated."""
     text = bodies.as_text(value)
-    if _ONE_LINE_CHARACTERS < len(text) <= _BODY_CHARACTERS:
+    if _MAX_SINGLE_LINE_CHARS < len(text) <= _MAX_BODY_CHARS:
         with suppress(RecursionError):
             text = bodies.as_text(value, indent=2)
-    rest = ["… `epochfence audit timeline --json` has the rest"] if len(text) > _BODY_CHARACTERS else []
-    return [*text[:_BODY_CHARACTERS].split("\n"), *rest]
+    truncation_notice = ["… `epochfence audit timeline --json` has the rest"] if len(text) > _MAX_BODY_CHARS else []
+    return [*text[:_MAX_BODY_CHARS].split("\n"), *truncation_notice]
 
 
-def _hash(text: str) -> str:
+def _compute_csp_hash(text: str) -> str:
     return f"sha256-{b64encode(sha256(text.encode()).digest()).decode()}"

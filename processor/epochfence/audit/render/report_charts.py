@@ -8,16 +8,16 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from epochfence.audit.report import Bucket, Counts, Report
-from epochfence.audit.time_ranges import when
+from epochfence.audit.report import Bucket, DecisionCounts, Report
+from epochfence.audit.time_ranges import format_timestamp
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
 
 VERDICTS = (Verdict.OPEN, Verdict.COMMIT, Verdict.SETTLE, Verdict.FENCE, Verdict.ESCALATE, Verdict.REJECT)
-_REASONS = 6
+_MAX_REASON_SERIES = 6
 """The most frequent rejection reasons get their own colour. The rest are combined."""
 _HEIGHT = 100
-_MOST_BARS = 300
+_MAX_BARS = 300
 """Older buckets are dropped, so that one very old call does not stretch the chart."""
 _GAP = 0.15
 """The gap between bars, as a fraction of a bar's width."""
@@ -56,75 +56,90 @@ class Chart(NamedTuple):
     ends_ms: list[int]
 
 
-def charts(report: Report, buckets: Sequence[Bucket]) -> Iterator[Chart]:
+def build_decision_charts(report: Report, buckets: Sequence[Bucket]) -> Iterator[Chart]:
     rejections = [str(reason) for (verdict, reason), _ in report.decided.most_common() if verdict is Verdict.REJECT]
-    named = rejections[:_REASONS]
-    for about, names, split in (
-        ("Decisions by verdict", [str(verdict) for verdict in VERDICTS], by_verdict),
-        ("Rejections by reason", [*named, "others"], _by_reason(named)),
+    top_reasons = rejections[:_MAX_REASON_SERIES]
+    for title, names, count_series in (
+        ("Decisions by verdict", [str(verdict) for verdict in VERDICTS], count_by_verdict),
+        ("Rejections by reason", [*top_reasons, "others"], _make_reason_counter(top_reasons)),
     ):
-        parts = {bucket.start_ms: split(bucket.counts) for bucket in buckets}
-        yield from _chart(about, names, [f"part-{number}" for number in range(len(names))], parts)
+        counts_by_start = {bucket.start_ms: count_series(bucket.counts) for bucket in buckets}
+        yield from _build_chart(title, names, [f"part-{index}" for index in range(len(names))], counts_by_start)
 
 
-def outcome_charts(buckets: Mapping[int, Counter[State]], width_ms: int) -> Iterator[Chart]:
+def build_outcome_charts(buckets: Mapping[int, Counter[State]], width_ms: int) -> Iterator[Chart]:
     """Chart calls by state. A second chart omits successful calls, which would dwarf the others."""
     if not buckets:
         return
     last_ms = max(buckets)
-    starts_ms = range(max(min(buckets), last_ms - _MOST_BARS * width_ms), last_ms + 1, width_ms)
+    starts_ms = range(max(min(buckets), last_ms - _MAX_BARS * width_ms), last_ms + 1, width_ms)
     others = [state for state in State if state is not State.DONE]
-    for about, states in (("Calls by outcome", [State.DONE, *others]), ("Without the done calls", others)):
-        yield from outcome_chart(about, states, buckets, starts_ms)
+    for title, states in (("Calls by outcome", [State.DONE, *others]), ("Without the done calls", others)):
+        yield from build_outcome_chart(title, states, buckets, starts_ms)
 
 
-def outcome_chart(
-    about: str, states: Sequence[State], buckets: Mapping[int, Counter[State]], starts_ms: Sequence[int]
+def build_outcome_chart(
+    title: str, states: Sequence[State], buckets: Mapping[int, Counter[State]], starts_ms: Sequence[int]
 ) -> Iterator[Chart]:
-    parts = {at_ms: [buckets.get(at_ms, Counter())[state] for state in states] for at_ms in starts_ms}
-    return _chart(about, list(map(str, states)), [f"of-state {one.replace(' ', '-')}" for one in states], parts)
+    counts_by_start = {
+        start_ms: [buckets.get(start_ms, Counter())[state] for state in states] for start_ms in starts_ms
+    }
+    return _build_chart(
+        title, list(map(str, states)), [f"of-state {state.replace(' ', '-')}" for state in states], counts_by_start
+    )
 
 
-def _chart(
-    about: str, names: Sequence[str], styles: Sequence[str], parts: Mapping[int, Sequence[int]]
+def _build_chart(
+    title: str, names: Sequence[str], styles: Sequence[str], counts_by_start: Mapping[int, Sequence[int]]
 ) -> Iterator[Chart]:
     """`counts_by_start` maps each bar's start time to its counts, in the order of `names` and `styles`."""
-    highest = max(map(sum, parts.values()), default=0)
-    starts_ms = list(parts)
-    if highest:
-        totals = map(sum, zip(*parts.values(), strict=True))
-        keys = [_LegendEntry(*key) for key in zip(styles, names, totals, strict=True) if key[2]]
+    max_total = max(map(sum, counts_by_start.values()), default=0)
+    starts_ms = list(counts_by_start)
+    if max_total:
+        totals = map(sum, zip(*counts_by_start.values(), strict=True))
+        legend = [_LegendEntry(*entry) for entry in zip(styles, names, totals, strict=True) if entry[2]]
         bars = [
-            _Bar(f"{when(start_ms)}: {_counts_in_words(names, part)}", list(_boxes(number, part, styles, highest)))
-            for number, (start_ms, part) in enumerate(parts.items())
-            if any(part)
+            _Bar(
+                f"{format_timestamp(start_ms)}: {_format_counts(names, counts)}",
+                list(_stack_segments(index, counts, styles, max_total)),
+            )
+            for index, (start_ms, counts) in enumerate(counts_by_start.items())
+            if any(counts)
         ]
-        yield Chart(about, highest, keys, bars, len(parts), _HEIGHT, [starts_ms[0], starts_ms[-1]][: len(parts)])
+        yield Chart(
+            title,
+            max_total,
+            legend,
+            bars,
+            len(counts_by_start),
+            _HEIGHT,
+            [starts_ms[0], starts_ms[-1]][: len(counts_by_start)],
+        )
 
 
-def _boxes(number: int, part: Sequence[int], styles: Sequence[str], highest: int) -> Iterator[_Rectangle]:
+def _stack_segments(index: int, counts: Sequence[int], styles: Sequence[str], max_total: int) -> Iterator[_Rectangle]:
     top = float(_HEIGHT)
-    for style, count in zip(styles, part, strict=True):
+    for style, count in zip(styles, counts, strict=True):
         if count:
-            height = max(_HEIGHT * count / highest, 0.7)  # so that one among thousands is visible
+            height = max(_HEIGHT * count / max_total, 0.7)  # so that one among thousands is visible
             top = max(top - height, 0)
-            yield _Rectangle(style, f"{number + _GAP / 2:g}", f"{top:g}", f"{1 - _GAP:g}", f"{height:g}")
+            yield _Rectangle(style, f"{index + _GAP / 2:g}", f"{top:g}", f"{1 - _GAP:g}", f"{height:g}")
 
 
-def _counts_in_words(names: Sequence[str], part: Sequence[int]) -> str:
-    return ", ".join(f"{name} {count:,}" for name, count in zip(names, part, strict=True) if count)
+def _format_counts(names: Sequence[str], counts: Sequence[int]) -> str:
+    return ", ".join(f"{name} {count:,}" for name, count in zip(names, counts, strict=True) if count)
 
 
-def by_verdict(counts: Counts) -> list[int]:
-    return [sum(count for (verdict, _), count in counts.items() if verdict is one) for one in VERDICTS]
+def count_by_verdict(counts: DecisionCounts) -> list[int]:
+    return [sum(count for (verdict, _), count in counts.items() if verdict is series) for series in VERDICTS]
 
 
-def _by_reason(named: Sequence[str]) -> Callable[[Counts], list[int]]:
-    def split(counts: Counts) -> list[int]:
-        parts = [0] * (len(named) + 1)
+def _make_reason_counter(top_reasons: Sequence[str]) -> Callable[[DecisionCounts], list[int]]:
+    def count_series(counts: DecisionCounts) -> list[int]:
+        totals = [0] * (len(top_reasons) + 1)
         for (verdict, reason), count in counts.items():
             if verdict is Verdict.REJECT:
-                parts[named.index(str(reason)) if str(reason) in named else -1] += count
-        return parts
+                totals[top_reasons.index(str(reason)) if str(reason) in top_reasons else -1] += count
+        return totals
 
-    return split
+    return count_series

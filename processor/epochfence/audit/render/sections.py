@@ -9,7 +9,7 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from epochfence.audit.report import CallName
-from epochfence.audit.time_ranges import when
+from epochfence.audit.time_ranges import format_timestamp
 from epochfence.stories import Story
 from epochfence.stories.bodies import answer_of, arguments_of
 from epochfence.stories.sentences import labels_of
@@ -75,7 +75,7 @@ class FieldKind(StrEnum):
     CONVERSATION = "conversation"
 
 
-class StoryField(NamedTuple):
+class SummaryField(NamedTuple):
     """A labelled detail of a call's summary. `value` is JSON data for a BODY, and otherwise a string."""
 
     name: str
@@ -83,27 +83,27 @@ class StoryField(NamedTuple):
     kind: FieldKind = FieldKind.TEXT
 
 
-def story_fields(story: Story, *, whole: bool = False, conversation: bool = True) -> Iterator[StoryField]:
+def iter_summary_fields(summary: Story, *, whole: bool = False, conversation: bool = True) -> Iterator[SummaryField]:
     """Yield the non-empty details of a call's summary. `whole` adds those shown only in a single-call view."""
-    if whole and story.tool:
-        yield StoryField("tool", story.tool)
-    if conversation and story.conversation:
-        yield StoryField("conversation", story.conversation, FieldKind.CONVERSATION)
-    if story.outer:
-        yield StoryField("inside", story.outer, FieldKind.CALL)
-    if story.undo_call_id:
-        yield StoryField("undo", story.undo_call_id, FieldKind.CALL)
-    if whole and story.undoes:
-        yield StoryField("undoes", story.undoes, FieldKind.CALL)
-    if labels := labels_of(story):
-        yield StoryField("labels", labels)
-    if story.arguments:
-        yield StoryField("arguments", arguments_of(story), FieldKind.BODY)
-    if story.answer:
-        yield StoryField("answer", answer_of(story), FieldKind.BODY)
-    if whole and story.idempotency_key:
-        yield StoryField("key", story.idempotency_key)
-    if uuid := story.uuid:
-        yield StoryField("uuid", uuid)
-    if story.state.is_open and story.undo_failed_at_ms is not None:
-        yield StoryField("last undo", f"failed {when(story.undo_failed_at_ms)}")
+    if whole and summary.tool:
+        yield SummaryField("tool", summary.tool)
+    if conversation and summary.conversation:
+        yield SummaryField("conversation", summary.conversation, FieldKind.CONVERSATION)
+    if summary.outer:
+        yield SummaryField("inside", summary.outer, FieldKind.CALL)
+    if summary.undo_call_id:
+        yield SummaryField("undo", summary.undo_call_id, FieldKind.CALL)
+    if whole and summary.undoes:
+        yield SummaryField("undoes", summary.undoes, FieldKind.CALL)
+    if labels := labels_of(summary):
+        yield SummaryField("labels", labels)
+    if summary.arguments:
+        yield SummaryField("arguments", arguments_of(summary), FieldKind.BODY)
+    if summary.answer:
+        yield SummaryField("answer", answer_of(summary), FieldKind.BODY)
+    if whole and summary.idempotency_key:
+        yield SummaryField("key", summary.idempotency_key)
+    if uuid := summary.uuid:
+        yield SummaryField("uuid", uuid)
+    if summary.state.is_open and summary.undo_failed_at_ms is not None:
+        yield SummaryField("last undo", f"failed {format_timestamp(summary.undo_failed_at_ms)}")

@@ -9,10 +9,10 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from epochfence.audit.render.decision_sentences import shortened
-from epochfence.audit.render.mermaid import lanes, receiver
-from epochfence.audit.render.pages import make_page
-from epochfence.audit.render.timeline_sections import MomentRow, moment_rows, shown_range
+from epochfence.audit.render.decision_sentences import truncate
+from epochfence.audit.render.mermaid import get_dispatch_receiver, list_participants
+from epochfence.audit.render.pages import render_page
+from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows, describe_timeline_range
 from epochfence.audit.timeline import Moment, Speaker, Timeline
 from epochfence.protocol.vocabulary import Action, Status, Verdict
 from epochfence.wire.jsonl import to_json
@@ -20,61 +20,61 @@ from epochfence.wire.jsonl import to_json
 
 def page(timeline: Timeline, *, served: bool = False) -> str:
     """Render the timeline as HTML, including the call's arguments and result. `served` adds console navigation."""
-    places = _places(timeline)
-    rows = list(_rows(timeline, places))
-    return make_page(
+    x_by_lane = _layout_lanes(timeline)
+    rows = list(_layout_rows(timeline, x_by_lane))
+    return render_page(
         "timeline",
-        {"fields": lambda value: list(_flat("", value))},
+        {"fields": lambda value: list(_flatten_fields("", value))},
         served=served,
         timeline=timeline,
-        shown_range=shown_range(timeline),
-        width=max(_MIN_WIDTH, _LEFT + _RIGHT + _LANE * len(places)),
-        height=rows[-1].top + rows[-1].height + _FOOT,
-        head_height=_HEAD,
-        lanes=[_Lane(name, x, _sources(timeline, name)) for name, x in places.items()],
-        bands=list(_bands(rows)),
+        shown_range=describe_timeline_range(timeline),
+        width=max(_MIN_WIDTH, _LEFT_MARGIN + _RIGHT_MARGIN + _LANE_WIDTH * len(x_by_lane)),
+        height=rows[-1].top + rows[-1].height + _FOOTER_HEIGHT,
+        head_height=_HEADER_HEIGHT,
+        lanes=[_Lane(name, x, _format_sources(timeline, name)) for name, x in x_by_lane.items()],
+        bands=list(_layout_bands(rows)),
         rows=rows,
     )
 
 
-_BODIES = ("arguments", "payload", "evidence")
+_BODY_FIELDS = ("arguments", "payload", "evidence")
 
 
-def _flat(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
+def _flatten_fields(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
     """Yield (dotted name, text) for every field, recursively. Bodies are shown only by their length."""
     values = to_json(value)
-    for name, shown in values.items():
+    for name, json_value in values.items():
         raw = getattr(value, name)
-        if name in _BODIES:
+        if name in _BODY_FIELDS:
             yield prefix + name, "none" if raw is None else f"{len(raw)} bytes"
         elif name == "checkpoint":
             yield prefix + name, "none" if raw is None else f"at seq {raw.seq}"
         # Labels: a plain dict with client-chosen keys, not a nested record.
         elif isinstance(raw, dict):
             yield from ((f"{prefix}{name}.{label}", text) for label, text in raw.items())
-        elif isinstance(shown, dict):
-            yield from _flat(f"{prefix}{name}.", raw)
+        elif isinstance(json_value, dict):
+            yield from _flatten_fields(f"{prefix}{name}.", raw)
         else:
-            yield prefix + name, shown if isinstance(shown, str) else json.dumps(shown)
+            yield prefix + name, json_value if isinstance(json_value, str) else json.dumps(json_value)
 
 
 # ---- diagram layout, in pixels ---------------------------------------------------------------------------------------
 
 
-_LEFT = 150
-_RIGHT = 20
-_HEAD = 54
-_ROW = 74
-_SENT = 34
-_FOOT = 16
-_LANE = 205
+_LEFT_MARGIN = 150
+_RIGHT_MARGIN = 20
+_HEADER_HEIGHT = 54
+_ROW_HEIGHT = 74
+_DISPATCH_HEIGHT = 34
+_FOOTER_HEIGHT = 16
+_LANE_WIDTH = 205
 _MIN_WIDTH = 760
-_GAP = 10
-_BOX_HALF = 108
+_LABEL_PADDING = 10
+_BOX_HALF_WIDTH = 108
 _BOX_HEIGHT = 22
 _BOX_STYLES = {Verdict.REJECT: "box-rejected", Verdict.COMMIT: "box-committed"}
-_SOURCE_CHARACTERS = 30
-_TOOL_CHARACTERS = 18
+_MAX_SOURCE_CHARS = 30
+_MAX_TOOL_CHARS = 18
 
 
 class _Lane(NamedTuple):
@@ -109,7 +109,7 @@ class _DecisionBox(NamedTuple):
     middle: int
 
 
-class _DrawnRow(NamedTuple):
+class _RowLayout(NamedTuple):
     """One row: its texts (`words`), event arrow, decision box and dispatch arrow (`released`)."""
 
     words: MomentRow
@@ -127,80 +127,89 @@ class _Band(NamedTuple):
     bottom: int
 
 
-def _rows(timeline: Timeline, places: dict[str, int]) -> Iterator[_DrawnRow]:
-    top = _HEAD
-    middle = places["processor"]
-    for words in moment_rows(timeline):
-        moment = words.moment
+def _layout_rows(timeline: Timeline, x_by_lane: dict[str, int]) -> Iterator[_RowLayout]:
+    top = _HEADER_HEIGHT
+    processor_x = x_by_lane["processor"]
+    for moment_row in build_moment_rows(timeline):
+        moment = moment_row.moment
         y = top + 26
         text = moment.said if moment.token == "none" else f"{moment.said} {moment.token}"
-        style = "rejected" if words.is_rejected else "said"
-        arrow = _arrow(style, places[moment.speaker], middle, y, text, crossed=words.is_rejected)
+        style = "rejected" if moment_row.is_rejected else "said"
+        arrow = _layout_arrow(style, x_by_lane[moment.speaker], processor_x, y, text, crossed=moment_row.is_rejected)
         box_style = _BOX_STYLES.get(moment.decision.verdict, "box")
-        box = _DecisionBox(box_style, middle - _BOX_HALF, y + 10, 2 * _BOX_HALF, _BOX_HEIGHT, middle)
+        box = _DecisionBox(
+            box_style, processor_x - _BOX_HALF_WIDTH, y + 10, 2 * _BOX_HALF_WIDTH, _BOX_HEIGHT, processor_x
+        )
         dispatch = moment.decision.dispatch
-        released = None
-        height = _ROW
+        dispatch_arrow = None
+        height = _ROW_HEIGHT
         if dispatch is not None:
-            what = f"{dispatch.action} {shortened(dispatch.tool, _TOOL_CHARACTERS)} (epoch {dispatch.epoch})"
-            released = _arrow("released", middle, places[receiver(moment)], top + _ROW + 14, what, crossed=False)
-            height += _SENT
-        yield _DrawnRow(words, top, height, arrow, box, released)
+            label = f"{dispatch.action} {truncate(dispatch.tool, _MAX_TOOL_CHARS)} (epoch {dispatch.epoch})"
+            dispatch_arrow = _layout_arrow(
+                "released",
+                processor_x,
+                x_by_lane[get_dispatch_receiver(moment)],
+                top + _ROW_HEIGHT + 14,
+                label,
+                crossed=False,
+            )
+            height += _DISPATCH_HEIGHT
+        yield _RowLayout(moment_row, top, height, arrow, box, dispatch_arrow)
         top += height
 
 
-def _arrow(style: str, start: int, end: int, y: int, text: str, *, crossed: bool) -> _Arrow:
+def _layout_arrow(style: str, start: int, end: int, y: int, text: str, *, crossed: bool) -> _Arrow:
     """A `crossed` arrow ends in a cross short of the lane, so that rejections are recognizable without colour."""
-    ahead, anchor = (1, "start") if end > start else (-1, "end")
+    direction, anchor = (1, "start") if end > start else (-1, "end")
     if crossed:
-        tip = end - ahead * 8
+        tip = end - direction * 8
         head = f"M{tip - 6} {y - 6} L{tip + 6} {y + 6} M{tip - 6} {y + 6} L{tip + 6} {y - 6}"
     else:
-        tip = end - ahead * 2
-        head = f"M{tip - ahead * 8} {y - 5} L{tip} {y} L{tip - ahead * 8} {y + 5}"
-    return _Arrow(style, start, tip, y, head, text, start + ahead * _GAP, anchor)
+        tip = end - direction * 2
+        head = f"M{tip - direction * 8} {y - 5} L{tip} {y} L{tip - direction * 8} {y + 5}"
+    return _Arrow(style, start, tip, y, head, text, start + direction * _LABEL_PADDING, anchor)
 
 
-def _sources(timeline: Timeline, lane: str) -> str:
+def _format_sources(timeline: Timeline, lane: str) -> str:
     sources = {moment.source for moment in timeline.moments if moment.speaker == lane and moment.source}
-    return shortened(", ".join(sorted(sources)), _SOURCE_CHARACTERS)
+    return truncate(", ".join(sorted(sources)), _MAX_SOURCE_CHARS)
 
 
-def _places(timeline: Timeline) -> dict[str, int]:
+def _layout_lanes(timeline: Timeline) -> dict[str, int]:
     """Return each lane's x coordinate: requesters left of the processor, gateways and compensators right of it."""
-    there = lanes(timeline)
-    asking = [s for s in there if s in (Speaker.PLANNER, Speaker.WATCHDOG, Speaker.OPERATOR)]
-    names: list[str] = [*asking, "processor", *(s for s in there if s not in asking)]
-    return {name: _LEFT + _LANE // 2 + _LANE * n for n, name in enumerate(names)}
+    participants = list_participants(timeline)
+    requesters = [role for role in participants if role in (Speaker.PLANNER, Speaker.WATCHDOG, Speaker.OPERATOR)]
+    names: list[str] = [*requesters, "processor", *(role for role in participants if role not in requesters)]
+    return {name: _LEFT_MARGIN + _LANE_WIDTH // 2 + _LANE_WIDTH * index for index, name in enumerate(names)}
 
 
-def _bands(rows: Sequence[_DrawnRow]) -> Iterator[_Band]:
+def _layout_bands(rows: Sequence[_RowLayout]) -> Iterator[_Band]:
     """A band for each series of decisions with the same live epoch. A new epoch begins at the decision's box."""
     current: _Band | None = None
-    lives = {row.words.moment.decision.incarnation for row in rows} - {None}
+    incarnations = {row.words.moment.decision.incarnation for row in rows} - {None}
     for row in rows:
         decision = row.words.moment.decision
-        middle = row.top + _ROW // 2
+        middle_y = row.top + _ROW_HEIGHT // 2
         if decision.status is None:
             name = ""
             style = "none"
         else:
-            style = _kind(row.words.moment, current)
-            life = ""
-            if len(lives) > 1:
-                life = f", incarnation {decision.incarnation}"
-            name = f"epoch {decision.live_epoch}{life}"
+            style = _choose_band_style(row.words.moment, current)
+            suffix = ""
+            if len(incarnations) > 1:
+                suffix = f", incarnation {decision.incarnation}"
+            name = f"epoch {decision.live_epoch}{suffix}"
         if current is None:
             current = _Band(name, style, row.top, row.top)
         elif name and name != current.name:
-            yield current._replace(bottom=middle)
-            current = _Band(name, style, middle, middle)
+            yield current._replace(bottom=middle_y)
+            current = _Band(name, style, middle_y, middle_y)
         current = current._replace(bottom=row.top + row.height)
     if current is not None:
         yield current
 
 
-def _kind(moment: Moment, before: _Band | None) -> str:
+def _choose_band_style(moment: Moment, previous: _Band | None) -> str:
     """Return the CSS class for an epoch, depending on whether it runs the tool or a compensation."""
     decision = moment.decision
     if decision.dispatch is not None:
@@ -209,6 +218,6 @@ def _kind(moment: Moment, before: _Band | None) -> str:
         return "compensation"
     if decision.status is Status.CANCELLED:
         return "none"
-    if before is None:
+    if previous is None:
         return "none"
-    return before.style
+    return previous.style

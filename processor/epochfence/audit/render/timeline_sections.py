@@ -2,9 +2,9 @@
 
 from typing import NamedTuple
 
-from epochfence.audit.render.decision_sentences import sentence
-from epochfence.audit.render.report_sections import from_to
-from epochfence.audit.report import verdict_and_reason
+from epochfence.audit.render.decision_sentences import explain_decision
+from epochfence.audit.render.report_sections import format_time_range
+from epochfence.audit.report import format_verdict
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.audit.timeline import Moment, Timeline
 from epochfence.protocol.vocabulary import Verdict
@@ -24,24 +24,24 @@ class MomentRow(NamedTuple):
     is_rejected: bool
 
 
-def moment_rows(timeline: Timeline) -> list[MomentRow]:
-    begun_ms = timeline.moments[0].decision.input.timestamp_ms
-    return [_row(moment, begun_ms) for moment in timeline.moments]
+def build_moment_rows(timeline: Timeline) -> list[MomentRow]:
+    start_ms = timeline.moments[0].decision.input.timestamp_ms
+    return [_build_row(moment, start_ms) for moment in timeline.moments]
 
 
-def _row(moment: Moment, begun_ms: int) -> MomentRow:
+def _build_row(moment: Moment, start_ms: int) -> MomentRow:
     decision = moment.decision
     return MomentRow(
         moment,
-        passed_ms=decision.input.timestamp_ms - begun_ms,
+        passed_ms=decision.input.timestamp_ms - start_ms,
         event=moment.said if moment.token == "none" else f"{moment.said} under {moment.token}",
-        verdict=verdict_and_reason(decision.verdict, decision.reason),
-        sentence=sentence(decision),
+        verdict=format_verdict(decision.verdict, decision.reason),
+        sentence=explain_decision(decision),
         is_rejected=decision.verdict is Verdict.REJECT,
     )
 
 
-def shown_range(timeline: Timeline) -> str | None:
+def describe_timeline_range(timeline: Timeline) -> str | None:
     if timeline.within == ALL_TIME:
         return None
-    return f"only what was decided from {from_to(timeline.within)}"
+    return f"only what was decided from {format_time_range(timeline.within)}"

@@ -50,7 +50,7 @@ class Exchange(OpenRequest):
     """A JSON-RPC request with the status and headers of its latest HTTP response. `status` is None until then."""
 
     def __init__(self, request: JSONRPCRequest) -> None:
-        super().__init__(number=request.id, method=request.method)
+        super().__init__(request_id=request.id, method=request.method)
         self.request = request
         self.status: int | None = None
         self.headers: Mapping[str, str] = {}

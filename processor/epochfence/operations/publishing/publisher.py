@@ -21,8 +21,8 @@ from functools import partial
 from confluent_kafka import KafkaError, KafkaException, Message
 from confluent_kafka.admin import AdminClient
 
-from epochfence.audit.archive import all_partitions
-from epochfence.audit.stories import with_events
+from epochfence.audit.archive import default_extents
+from epochfence.audit.stories import fetch_input_events
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.committed_decision import decision_of
 from epochfence.log.interface import (
@@ -171,7 +171,7 @@ class _InputArchive:
         self._readers: dict[str, CommittedReader] = {}
         self.prefix = settings.topic_prefix
         self.facts = topic_facts(admin, self._config, settings.topic_prefix)
-        self.partitions = all_partitions(self.facts)
+        self.partitions = default_extents(self.facts)
         self.lookup = TopicSchemaLookup(settings, bootstrap, admin)
 
     def partition(self, number: int) -> PartitionHistory:
@@ -266,7 +266,7 @@ class _Publisher:
             if decision.status is not None:
                 of_calls.setdefault(record.partition, []).append(decision)
         for number, decisions in of_calls.items():
-            yield from with_events(self._archive, number, decisions)
+            yield from fetch_input_events(self._archive, number, decisions)
 
     def _write_due(self, producer: EventProducer) -> None:
         while not self._stopping() and (due := self._store.due(_WRITTEN_AT_ONCE)):

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from pydantic import TypeAdapter
 
-from epochfence.audit.stories import with_undos
+from epochfence.audit.stories import merge_undos
 from epochfence.errors import StoreError, UsageError
 from epochfence.log.kafka.topic_facts import NO_TOPIC_ID
 from epochfence.logger import Log
@@ -227,7 +227,7 @@ class OutcomeStore:
             return {key.decode(): self._whole(key.decode()) for (key,) in rows}
 
     def _whole(self, call_id: str) -> Story | None:
-        joined = with_undos([*self._all_stories(call_id), *self._all_stories(undo_id(call_id))])
+        joined = merge_undos([*self._all_stories(call_id), *self._all_stories(undo_id(call_id))])
         calls = [story for story in joined if story.call_id == call_id and _has_record(story)]
         return max(calls, key=_precedence, default=None)
 
