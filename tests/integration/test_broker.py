@@ -30,7 +30,7 @@ from kafka import TopicPartition as AskedPartition
 
 from epochfence.broker import LocalBroker, find_cluster, find_log, provide_cluster
 from epochfence.broker.lost_markers import write_lost_markers
-from epochfence.broker.security import Security
+from epochfence.broker.security import BrokerSecurity
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import path_of
@@ -180,7 +180,7 @@ def test_a_start_ends_the_transactions_that_a_stop_has_left_open(ran_before: Pat
     admin.incremental_alter_configs([of_broker])[of_broker].result(60)
     access: dict[str, Any] = {"bootstrap_servers": running.bootstrap_servers}
     if running.clients is not None:
-        access |= Security(ran_before).superuser_access()
+        access |= BrokerSecurity(ran_before).read_superuser_config()
     for topic, commits in (("committed", True), ("aborted", False)):
         create_topic(admin, topic, 2)
         leave_open(access, topic, commits=commits)

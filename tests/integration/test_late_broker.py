@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
 
-from epochfence.broker.security import Security
+from epochfence.broker.security import BrokerSecurity
 from epochfence.engine.process import temporary_processor
 from epochfence.log.kafka import propagation, topic_setup
 from epochfence.log.kafka.acls_by_role import TOPIC, Right
@@ -110,8 +110,8 @@ def test_a_new_user_is_known_when_the_settings_file_is_there(topics, tmp_path):
         security.set_users(topics.admin, [f"user{number}"], topics.bootstrap)
         return f"user{number}" in topics.admin.describe_user_scram_credentials().result(60)
 
-    security = Security(tmp_path)
-    security.clients.mkdir()
+    security = BrokerSecurity(tmp_path)
+    security.clients_directory.mkdir()
     assert holds_at_the_late_broker(topics.admin, scene)
 
 

@@ -28,41 +28,43 @@ def provide_cluster(settings: Settings, progress: Progress) -> Iterator[Provided
     A broker started here is stopped on exit. If none is available, raise a UsageError that explains how to enable each
     of the three.
     """
-    named = settings.bootstrap_servers
-    if named:
-        yield ProvidedCluster(named, f"the cluster at {named}, as the settings say")
+    configured_servers = settings.bootstrap_servers
+    if configured_servers:
+        yield ProvidedCluster(configured_servers, f"the cluster at {configured_servers}, as the settings say")
         return
-    local = LocalBroker()
-    no_local = local.missing()
-    if no_local is None:
+    local_broker = LocalBroker()
+    local_problem = local_broker.missing()
+    if local_problem is None:
         try:
-            was_running = local.status() is not None
-            running = local.start(progress=progress)
+            was_running = local_broker.status() is not None
+            running = local_broker.start(progress=progress)
         except UsageError as error:  # Maven exists, but cannot get the jars
-            no_local = str(error)
+            local_problem = str(error)
         else:
-            how = "the local broker, which ran already" if was_running else "a local broker, started for this run"
+            description = (
+                "the local broker, which ran already" if was_running else "a local broker, started for this run"
+            )
             try:
                 refuse_without_user(settings, running)
-                yield ProvidedCluster(running.bootstrap_servers, f"{how} (pid {running.pid})")
+                yield ProvidedCluster(running.bootstrap_servers, f"{description} (pid {running.pid})")
             finally:
                 if not was_running:
-                    local.stop()
+                    local_broker.stop()
             return
-    with _container(no_local, progress) as provided:
-        yield provided
+    with _provide_container(local_problem, progress) as cluster:
+        yield cluster
 
 
 @contextmanager
-def _container(no_local: str, progress: Progress) -> Iterator[ProvidedCluster]:
+def _provide_container(local_problem: str, progress: Progress) -> Iterator[ProvidedCluster]:
     broker = DockerBroker()
-    no_docker = broker.missing()
-    if no_docker is None:
-        progress(f"no local broker ({no_local}); starting {broker.image} with Docker")
+    docker_problem = broker.missing()
+    if docker_problem is None:
+        progress(f"no local broker ({local_problem}); starting {broker.image} with Docker")
         try:
             bootstrap_servers = broker.start()
         except UsageError as error:
-            no_docker = str(error)
+            docker_problem = str(error)
         else:
             try:
                 yield ProvidedCluster(bootstrap_servers, f"a container of {broker.image}, started for this run")
@@ -71,5 +73,5 @@ def _container(no_local: str, progress: Progress) -> Iterator[ProvidedCluster]:
             return
     raise UsageError(
         f"there is no Kafka to run on. One of three is enough. A cluster: {NAME_ONE}. "
-        f"A local broker: {no_local}. Docker: {no_docker}."
+        f"A local broker: {local_problem}. Docker: {docker_problem}."
     )

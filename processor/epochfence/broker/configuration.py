@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 # Kafka's defaults assume three nodes. On a single node they fail or slow down startup.
-SINGLE_NODE: Mapping[str, str] = {
+SINGLE_NODE_PROPERTIES: Mapping[str, str] = {
     "node.id": "1",
     "process.roles": "broker,controller",
     "controller.listener.names": "CONTROLLER",
@@ -36,16 +36,16 @@ HEAP_OPTIONS = ("-Xms128m", "-Xmx512m")
 BROKER_NAME = "epochfence-broker"
 """The common name in the secure broker's certificate. This principal is a super user."""
 SUPERUSER = "superuser"
-SCRAM = "SCRAM-SHA-512"
+SCRAM_MECHANISM = "SCRAM-SHA-512"
 
 # Clients authenticate with SCRAM on the CLIENTS listener. The broker and its controller use mutual TLS.
-_SECURE: Mapping[str, str] = {
+_SECURE_PROPERTIES: Mapping[str, str] = {
     "inter.broker.listener.name": "INTERNAL",
     "listener.security.protocol.map": "CLIENTS:SASL_SSL,INTERNAL:SSL,CONTROLLER:SSL",
     "ssl.client.auth": "required",
     "ssl.keystore.type": "PKCS12",
     "ssl.truststore.type": "PEM",
-    "sasl.enabled.mechanisms": SCRAM,
+    "sasl.enabled.mechanisms": SCRAM_MECHANISM,
     "listener.name.clients.scram-sha-512.sasl.jaas.config": (
         "org.apache.kafka.common.security.scram.ScramLoginModule required;"
     ),
@@ -58,61 +58,61 @@ _SECURE: Mapping[str, str] = {
 CONTAINER_CONTROLLER_PORT = 29093
 
 
-def server_properties(port: int, controller_port: int, data_directory: Path) -> str:
+def build_server_properties(port: int, controller_port: int, data_directory: Path) -> str:
     """Return server.properties for a plaintext broker that listens only on loopback.
 
     `data_directory` must not contain a comma, because `log.dirs` is a comma-separated list.
     """
     properties = {
-        **SINGLE_NODE,
+        **SINGLE_NODE_PROPERTIES,
         "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}",
         "advertised.listeners": f"PLAINTEXT://127.0.0.1:{port}",
         "controller.quorum.voters": f"1@127.0.0.1:{controller_port}",
         "log.dirs": str(data_directory),
     }
-    return as_properties(properties)
+    return format_properties(properties)
 
 
-def secure_server_properties(
-    port: int, controller_port: int, internal_port: int, data_directory: Path, key: Mapping[str, str]
+def build_secure_server_properties(
+    port: int, controller_port: int, internal_port: int, data_directory: Path, tls_properties: Mapping[str, str]
 ) -> str:
     """Return server.properties for a broker with TLS, SCRAM and ACLs.
 
     `tls_properties` holds the keystore and truststore settings.
     """
     properties = {
-        **SINGLE_NODE,
-        **_SECURE,
+        **SINGLE_NODE_PROPERTIES,
+        **_SECURE_PROPERTIES,
         "listeners": (
             f"CLIENTS://127.0.0.1:{port},INTERNAL://127.0.0.1:{internal_port},CONTROLLER://127.0.0.1:{controller_port}"
         ),
         "advertised.listeners": f"CLIENTS://127.0.0.1:{port},INTERNAL://127.0.0.1:{internal_port}",
         "controller.quorum.voters": f"1@127.0.0.1:{controller_port}",
         "log.dirs": str(data_directory),
-        **key,
+        **tls_properties,
     }
-    return as_properties(properties)
+    return format_properties(properties)
 
 
-def as_properties(values: Mapping[str, str]) -> str:
+def format_properties(values: Mapping[str, str]) -> str:
     """Format a Java properties file. Java reads it as Latin-1, so anything but printable ASCII is escaped."""
-    return "".join(f"{key}={''.join(map(_escaped, value))}\n" for key, value in values.items())
+    return "".join(f"{key}={''.join(map(_escape_character, value))}\n" for key, value in values.items())
 
 
-def _escaped(character: str) -> str:
+def _escape_character(character: str) -> str:
     if " " <= character <= "~" and character != "\\":
         return character
-    units = character.encode("utf-16-be", "surrogatepass").hex()
-    return "".join(f"\\u{units[start : start + 4]}" for start in range(0, len(units), 4))
+    utf16_hex = character.encode("utf-16-be", "surrogatepass").hex()
+    return "".join(f"\\u{utf16_hex[start : start + 4]}" for start in range(0, len(utf16_hex), 4))
 
 
-def container_environment(port: int) -> dict[str, str]:
+def build_container_environment(port: int) -> dict[str, str]:
     """Return the environment variables that configure an `apache/kafka` container.
 
     The broker listens on `port` and advertises 127.0.0.1:`port`, so it must be published on the same host port.
     """
     properties = {
-        **SINGLE_NODE,
+        **SINGLE_NODE_PROPERTIES,
         "listeners": f"PLAINTEXT://0.0.0.0:{port},CONTROLLER://127.0.0.1:{CONTAINER_CONTROLLER_PORT}",
         "advertised.listeners": f"PLAINTEXT://127.0.0.1:{port}",
         "controller.quorum.voters": f"1@127.0.0.1:{CONTAINER_CONTROLLER_PORT}",

@@ -6,17 +6,17 @@ import subprocess
 import time
 from contextlib import suppress
 
-from epochfence.broker.configuration import container_environment
+from epochfence.broker.configuration import build_container_environment
 from epochfence.broker.local import START_TIMEOUT_S, free_port
 from epochfence.broker.readiness import wait_until_ready
 from epochfence.errors import ClusterError, UsageError
 
 IMAGE_VARIABLE = "EPOCHFENCE_KAFKA_IMAGE"
 OFFICIAL_IMAGE = "apache/kafka:4.4.0"
-GET_DOCKER = "install Docker and start its engine (https://docs.docker.com/get-docker/)"
-_ASK_TIMEOUT_S = 20
+INSTALL_DOCKER_HINT = "install Docker and start its engine (https://docs.docker.com/get-docker/)"
+_COMMAND_TIMEOUT_S = 20
 _PULL_TIMEOUT_S = 600
-_LOOK_EVERY_S = 1.0
+_INSPECT_INTERVAL_S = 1.0
 
 
 def pinned_image() -> str:
@@ -29,19 +29,19 @@ class DockerBroker:
 
     def __init__(self, image: str | None = None) -> None:
         self.image = image or pinned_image()
-        self._container: str | None = None
-        self._looked_at = 0.0
+        self._container_id: str | None = None
+        self._inspected_at_s = 0.0
 
     def missing(self) -> str | None:
         """Return why Docker cannot be used and how to fix that, or None if it is available."""
         if shutil.which("docker") is None:
-            return f"there is no docker command: {GET_DOCKER}"
+            return f"there is no docker command: {INSTALL_DOCKER_HINT}"
         try:
-            answered = _docker("version", "--format", "{{.Server.Version}}")
+            result = _run_docker("version", "--format", "{{.Server.Version}}")
         except subprocess.TimeoutExpired:
-            return f"the Docker engine does not answer within {_ASK_TIMEOUT_S} s: start it"
-        if answered.returncode != 0:
-            return f"the Docker engine does not answer ({_last_line(answered.stderr)}): {GET_DOCKER}"
+            return f"the Docker engine does not answer within {_COMMAND_TIMEOUT_S} s: start it"
+        if result.returncode != 0:
+            return f"the Docker engine does not answer ({_last_line(result.stderr)}): {INSTALL_DOCKER_HINT}"
         return None
 
     def start(self, timeout_s: float = START_TIMEOUT_S) -> str:
@@ -51,28 +51,28 @@ class DockerBroker:
         broker fails to start.
         """
         port = free_port()
-        variables = [f"--env={name}={value}" for name, value in container_environment(port).items()]
-        publish = f"--publish=127.0.0.1:{port}:{port}"
+        env_options = [f"--env={name}={value}" for name, value in build_container_environment(port).items()]
+        publish_option = f"--publish=127.0.0.1:{port}:{port}"
         try:
-            ran = _docker(
+            result = _run_docker(
                 "run",
                 "--detach",
                 "--label=epochfence.broker",
-                publish,
-                *variables,
+                publish_option,
+                *env_options,
                 self.image,
                 timeout_s=_PULL_TIMEOUT_S,
             )
         except subprocess.TimeoutExpired:
             raise UsageError(f"Docker did not run {self.image} within {_PULL_TIMEOUT_S} s: pull it first") from None
-        if ran.returncode != 0:
+        if result.returncode != 0:
             raise UsageError(
-                f"Docker cannot run {self.image} ({_last_line(ran.stderr)}): pull it, or name one in {IMAGE_VARIABLE}"
+                f"Docker cannot run {self.image} ({_last_line(result.stderr)}): pull it, or name one in {IMAGE_VARIABLE}"
             )
-        self._container = ran.stdout.strip()
+        self._container_id = result.stdout.strip()
         bootstrap_servers = f"127.0.0.1:{port}"
         try:
-            wait_until_ready(bootstrap_servers, timeout_s, self._raise_if_gone)
+            wait_until_ready(bootstrap_servers, timeout_s, self._raise_if_exited)
         except BaseException:
             self.stop()
             raise
@@ -80,28 +80,28 @@ class DockerBroker:
 
     def stop(self) -> None:
         """Remove the container if there is one."""
-        if self._container is None:
+        if self._container_id is None:
             return
         with suppress(subprocess.TimeoutExpired):
-            _docker("rm", "--force", "--volumes", self._container)
-        self._container = None
+            _run_docker("rm", "--force", "--volumes", self._container_id)
+        self._container_id = None
 
-    def _raise_if_gone(self) -> None:
+    def _raise_if_exited(self) -> None:
         now = time.monotonic()
-        if self._container is None or now - self._looked_at < _LOOK_EVERY_S:
+        if self._container_id is None or now - self._inspected_at_s < _INSPECT_INTERVAL_S:
             return
-        self._looked_at = now
+        self._inspected_at_s = now
         with suppress(subprocess.TimeoutExpired):
-            state = _docker("inspect", "--format", "{{.State.Running}}", self._container)
+            state = _run_docker("inspect", "--format", "{{.State.Running}}", self._container_id)
             if state.stdout.strip() == "true":
                 return
-            said = _docker("logs", "--tail", "1", self._container)
+            logs = _run_docker("logs", "--tail", "1", self._container_id)
             raise ClusterError(
-                f"the broker's container stopped while it was starting ({_last_line(said.stdout + said.stderr)})"
+                f"the broker's container stopped while it was starting ({_last_line(logs.stdout + logs.stderr)})"
             )
 
 
-def _docker(*arguments: str, timeout_s: float = _ASK_TIMEOUT_S) -> "subprocess.CompletedProcess[str]":
+def _run_docker(*arguments: str, timeout_s: float = _COMMAND_TIMEOUT_S) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(
         ["docker", *arguments],
         stdin=subprocess.DEVNULL,

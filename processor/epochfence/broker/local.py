@@ -22,11 +22,11 @@ from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
 
 from epochfence.broker import java
-from epochfence.broker.configuration import HEAP_OPTIONS, secure_server_properties, server_properties
+from epochfence.broker.configuration import HEAP_OPTIONS, build_secure_server_properties, build_server_properties
 from epochfence.broker.lost_markers import write_lost_markers
-from epochfence.broker.process import POLL_S, run, spawn, terminate
+from epochfence.broker.process import POLL_INTERVAL_S, run_java_tool, spawn, terminate
 from epochfence.broker.readiness import wait_until_ready
-from epochfence.broker.security import Security
+from epochfence.broker.security import BrokerSecurity
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.local_broker import LIBRDKAFKA_LOGGER, BrokerDirectory, BrokerState, RunningBroker, is_ours
 from epochfence.system.files import replace_file
@@ -34,16 +34,16 @@ from epochfence.system.locks import try_lock
 
 START_TIMEOUT_S = 300.0
 """Startup normally takes seconds, but minutes on a busy machine. A broker crash is detected immediately."""
-STOP_PATIENCE_S = 15.0
+STOP_TIMEOUT_S = 15.0
 """How long the broker may take to stop before it is killed. It usually takes one or two seconds."""
 _FORMAT_TIMEOUT_S = START_TIMEOUT_S
-_LOCK_PATIENCE_S = java.MAVEN_TIMEOUT_S + 2 * START_TIMEOUT_S
-_TRIES = 3
+_LOCK_TIMEOUT_S = java.MAVEN_TIMEOUT_S + 2 * START_TIMEOUT_S
+_MAX_START_ATTEMPTS = 3
 
 Progress = Callable[[str], None]
 
 
-def _silent(_line: str) -> None:
+def _ignore_progress(_line: str) -> None:
     pass
 
 
@@ -58,12 +58,12 @@ class LocalBroker:
     def __init__(self, directory: Path | None = None) -> None:
         self._files = BrokerDirectory(directory)
         self.directory = self._files.path
-        self._security = Security(self.directory)
+        self._security = BrokerSecurity(self.directory)
 
     def start(
         self,
         timeout_s: float = START_TIMEOUT_S,
-        progress: Progress = _silent,
+        progress: Progress = _ignore_progress,
         *,
         secure: bool | None = None,
         users: Collection[str] = (),
@@ -75,13 +75,13 @@ class LocalBroker:
         Raises UsageError if Java, Maven or the jars are missing, or if the broker is running in the other mode. Raises
         ClusterError if it does not become ready.
         """
-        with self._locked():
+        with self._lock_directory():
             running = self.status()
             if running is None:
                 running = self._start(timeout_s, progress, secure)
             elif secure is not None and secure != (running.clients is not None):
-                runs = "without TLS and users" if secure else "with TLS and users"
-                raise UsageError(f"the broker in {self.directory} runs {runs}: `epochfence broker stop` first")
+                current_mode = "without TLS and users" if secure else "with TLS and users"
+                raise UsageError(f"the broker in {self.directory} runs {current_mode}: `epochfence broker stop` first")
             else:
                 # The process that started it may have died before it was ready.
                 self._wait_until_ready(timeout_s)
@@ -93,12 +93,12 @@ class LocalBroker:
         """Stop the broker and keep its data. Return False if it was not running."""
         if not self._files.state_file.exists():
             return False
-        with self._locked():
+        with self._lock_directory():
             state = self._files.read_state()
             if state is None or state.pid is None or state.token is None:
                 return False
             was_running = is_ours(state.pid, state.token)
-            terminate(state.pid, state.token, STOP_PATIENCE_S)
+            terminate(state.pid, state.token, STOP_TIMEOUT_S)
             if is_ours(state.pid, state.token):
                 raise ClusterError(f"the broker's process {state.pid} does not end, not even by SIGKILL")
             self._files.write_state(replace(state, pid=None, token=None))
@@ -116,7 +116,7 @@ class LocalBroker:
         """Return which prerequisite is missing and how to install it, or None if the broker can start."""
         try:
             java.find_java()
-            if not java.jars_are_resolved(self._jars):
+            if not java.jars_are_resolved(self._jar_directory):
                 java.find_maven()
         except UsageError as error:
             return str(error)
@@ -132,25 +132,25 @@ class LocalBroker:
         return self.directory / "logs" / "console.log"
 
     @property
-    def _jars(self) -> Path:
+    def _jar_directory(self) -> Path:
         return self.directory / "jars"
 
     def _start(self, timeout_s: float, progress: Progress, secure: bool | None) -> RunningBroker:
         java_binary = java.find_java()
-        if not java.jars_are_resolved(self._jars):
+        if not java.jars_are_resolved(self._jar_directory):
             progress("resolving Apache Kafka's jars with Maven (about 45 MB the first time)")
-            java.resolve_jars(self._jars)
+            java.resolve_jars(self._jar_directory)
         progress("starting Apache Kafka")
         deadline = time.monotonic() + timeout_s
-        for attempt in range(1, _TRIES + 1):
+        for attempt in range(1, _MAX_START_ATTEMPTS + 1):
             try:
                 running = self._start_once(java_binary, deadline, secure)
-                self._end_open_transactions(progress)
+                self._repair_hanging_transactions(progress)
                 return running
             except _PortTakenError:
                 # Another process took the port after we found it free but before the broker bound it. The next attempt
                 # picks a different one.
-                if attempt == _TRIES:
+                if attempt == _MAX_START_ATTEMPTS:
                     raise
         raise AssertionError("unreachable")
 
@@ -161,31 +161,31 @@ class LocalBroker:
         for log in (self.log_file, self._console_file):
             if log.exists():
                 log.replace(log.with_name(f"{log.name}.before"))
-        command = [*self._java_command(java_binary), token, "kafka.Kafka", self._properties_file.name]
+        command = [*self._build_java_command(java_binary), token, "kafka.Kafka", self._properties_file.name]
         pid = spawn(command, self._console_file, self.directory)
         # Save the pid before waiting, so that `stop` can find the broker even if this program dies.
         self._files.write_state(replace(state, pid=pid, token=token))
         try:
             self._wait_until_ready(deadline - time.monotonic())
         except BaseException:
-            terminate(pid, token, STOP_PATIENCE_S)
+            terminate(pid, token, STOP_TIMEOUT_S)
             self._files.write_state(state)
             raise
         return self._files.running(state, pid)
 
     def _wait_until_ready(self, timeout_s: float) -> None:
         bootstrap_servers, options = self._files.own_access()
-        wait_until_ready(bootstrap_servers, timeout_s, self._raise_if_gone, options)
+        wait_until_ready(bootstrap_servers, timeout_s, self._raise_if_exited, options)
 
-    def _end_open_transactions(self, progress: Progress) -> None:
+    def _repair_hanging_transactions(self, progress: Progress) -> None:
         state = self._files.read_state()
         assert state is not None, "it was written before the process was started"
-        access = {} if state.internal_port is None else self._security.superuser_access()
-        access["bootstrap_servers"] = f"127.0.0.1:{state.port}"
+        kafka_python_config = {} if state.internal_port is None else self._security.read_superuser_config()
+        kafka_python_config["bootstrap_servers"] = f"127.0.0.1:{state.port}"
         bootstrap_servers, options = self._files.own_access()
-        config = {"bootstrap.servers": bootstrap_servers, **options, "logger": LIBRDKAFKA_LOGGER}
+        consumer_config = {"bootstrap.servers": bootstrap_servers, **options, "logger": LIBRDKAFKA_LOGGER}
         try:
-            if count := write_lost_markers(self.admin(), config, access):
+            if count := write_lost_markers(self.admin(), consumer_config, kafka_python_config):
                 progress(f"ended {count} transactions that the last stop has left open")
         except (KafkaException, ClusterError) as error:
             progress(f"transactions that the last stop may have left open were not ended: {error}")
@@ -193,44 +193,48 @@ class LocalBroker:
     def _prepare(self, java_binary: str, secure: bool | None) -> BrokerState:
         """Choose ports, write the configuration and format new storage. Return the saved state, without a pid."""
         (self.directory / "logs").mkdir(parents=True, exist_ok=True)
-        earlier = self._files.read_state()
+        previous = self._files.read_state()
         if secure is None:
-            secure = earlier is not None and earlier.internal_port is not None
-        wanted = [earlier.port, earlier.controller_port, earlier.internal_port or 0] if earlier else [0, 0, 0]
-        port, controller_port, internal_port = _free_ports(wanted)
-        cluster_id = earlier.cluster_id if earlier else base64.urlsafe_b64encode(uuid.uuid4().bytes).decode()[:22]
+            secure = previous is not None and previous.internal_port is not None
+        preferred_ports = (
+            [previous.port, previous.controller_port, previous.internal_port or 0] if previous else [0, 0, 0]
+        )
+        port, controller_port, internal_port = _find_free_ports(preferred_ports)
+        cluster_id = previous.cluster_id if previous else base64.urlsafe_b64encode(uuid.uuid4().bytes).decode()[:22]
         state = BrokerState(port, controller_port, cluster_id, internal_port=internal_port if secure else None)
         self._files.write_state(state)
         # Pass Java only relative paths. An absolute one could contain a comma (the log.dirs separator), a colon (the
         # classpath separator) or a space.
-        data = Path("data")
+        data_directory = Path("data")
         if secure:
-            (self.directory / data).mkdir(exist_ok=True)
-            (self.directory / data).chmod(0o700)
-            self._security.make_certificate(java_binary)
-            key = self._security.of_broker()
-            properties = secure_server_properties(port, controller_port, internal_port, data, key)
+            (self.directory / data_directory).mkdir(exist_ok=True)
+            (self.directory / data_directory).chmod(0o700)
+            self._security.ensure_certificate(java_binary)
+            tls_properties = self._security.read_tls_properties()
+            properties = build_secure_server_properties(
+                port, controller_port, internal_port, data_directory, tls_properties
+            )
         else:
-            properties = server_properties(port, controller_port, data)
+            properties = build_server_properties(port, controller_port, data_directory)
         replace_file(self._properties_file, properties, private=True)
         logging_file = files("epochfence.broker") / "log4j2.properties"
         (self.directory / "log4j2.properties").write_bytes(logging_file.read_bytes())
-        if not (self.directory / data / "meta.properties").exists():
-            self._format(java_binary, cluster_id)
+        if not (self.directory / data_directory / "meta.properties").exists():
+            self._format_storage(java_binary, cluster_id)
         return state
 
-    def _format(self, java_binary: str, cluster_id: str) -> None:
+    def _format_storage(self, java_binary: str, cluster_id: str) -> None:
         options = [f"--cluster-id={cluster_id}", f"--config={self._properties_file.name}"]
         tool = ["kafka.tools.StorageTool", "format", *options]
         try:
-            done = run([*self._java_command(java_binary), *tool], _FORMAT_TIMEOUT_S, self.directory)
+            result = run_java_tool([*self._build_java_command(java_binary), *tool], _FORMAT_TIMEOUT_S, self.directory)
         except subprocess.TimeoutExpired:
             raise ClusterError(f"formatting the broker's storage took longer than {_FORMAT_TIMEOUT_S} s") from None
-        if done.returncode != 0:
-            said = (done.stdout + done.stderr).strip().splitlines() or ["no reason given"]
-            raise ClusterError(f"the broker's storage in {self.directory} cannot be formatted: {said[-1]}")
+        if result.returncode != 0:
+            output_lines = (result.stdout + result.stderr).strip().splitlines() or ["no reason given"]
+            raise ClusterError(f"the broker's storage in {self.directory} cannot be formatted: {output_lines[-1]}")
 
-    def _java_command(self, java_binary: str) -> list[str]:
+    def _build_java_command(self, java_binary: str) -> list[str]:
         """Return the JVM command prefix. Its classpath and log paths are relative to the broker's directory."""
         return [
             str(Path(java_binary).absolute()),
@@ -246,18 +250,18 @@ class LocalBroker:
     def _properties_file(self) -> Path:
         return self.directory / "server.properties"
 
-    def _raise_if_gone(self) -> None:
+    def _raise_if_exited(self) -> None:
         if self.status() is not None:
             return
-        said = _tail(self.log_file) + _tail(self._console_file)
-        if "Address already in use" in said:
+        output = _read_tail(self.log_file) + _read_tail(self._console_file)
+        if "Address already in use" in output:
             raise _PortTakenError(f"the broker's port was taken by another process; its log is {self.log_file}")
-        errors = re.findall(r"^(?:[\w.]*(?:Exception|Error)|Error[^:]*): (.+)$", said, re.MULTILINE)
+        errors = re.findall(r"^(?:[\w.]*(?:Exception|Error)|Error[^:]*): (.+)$", output, re.MULTILINE)
         reason = f" ({errors[0]})" if errors else ""
         raise ClusterError(f"the broker stopped while it was starting{reason}; its log is {self.log_file}")
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
+    def _lock_directory(self) -> Iterator[None]:
         """Serialize starts and stops across processes. The OS releases the lock if its holder dies."""
         try:
             self.directory.mkdir(parents=True, exist_ok=True)
@@ -265,13 +269,13 @@ class LocalBroker:
         except OSError as error:
             raise UsageError(f"the broker's directory {self.directory} cannot be used: {error.strerror}") from None
         with lock:
-            deadline = time.monotonic() + _LOCK_PATIENCE_S
+            deadline = time.monotonic() + _LOCK_TIMEOUT_S
             while not try_lock(lock.fileno()):
                 if time.monotonic() >= deadline:
                     raise ClusterError(
                         f"another process has been starting or stopping the broker in {self.directory} for too long"
                     )
-                time.sleep(POLL_S)
+                time.sleep(POLL_INTERVAL_S)
             yield
 
 
@@ -281,34 +285,34 @@ class _PortTakenError(ClusterError):
 
 def free_port() -> int:
     """Return a free loopback port."""
-    return _free_ports([0])[0]
+    return _find_free_ports([0])[0]
 
 
-def _free_ports(wanted: list[int]) -> list[int]:
+def _find_free_ports(preferred_ports: list[int]) -> list[int]:
     """Return a free loopback port for each preferred port, substituting another where it is taken or 0.
 
     The sockets stay bound until the end, so the ports are distinct.
     """
     sockets: list[socket.socket] = []
     try:
-        for port in wanted:
-            held = socket.socket()
-            sockets.append(held)
+        for port in preferred_ports:
+            sock = socket.socket()
+            sockets.append(sock)
             # Match the broker's setting. Otherwise connections in TIME_WAIT would make its last port look taken.
-            held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
-                held.bind(("127.0.0.1", port))
+                sock.bind(("127.0.0.1", port))
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
-                held.bind(("127.0.0.1", 0))
-        return [held.getsockname()[1] for held in sockets]
+                sock.bind(("127.0.0.1", 0))
+        return [sock.getsockname()[1] for sock in sockets]
     finally:
-        for held in sockets:
-            held.close()
+        for sock in sockets:
+            sock.close()
 
 
-def _tail(file: Path, size: int = 65_536) -> str:
+def _read_tail(file: Path, size: int = 65_536) -> str:
     try:
         with file.open("rb") as log:
             log.seek(max(0, file.stat().st_size - size))

@@ -19,57 +19,68 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 from epochfence.errors import ClusterError
 from epochfence.log.kafka.admin_requests import list_offsets
 
-_COORDINATORS_LOG = "__transaction_state"
+_TRANSACTION_STATE_TOPIC = "__transaction_state"
 _TIMEOUT_S = 10.0
-_COMMITTED = 4
-_ABORTED = 5
+_COMPLETE_COMMIT = 4
+_COMPLETE_ABORT = 5
 """The statuses that the coordinator records once it believes that all markers are written."""
 
-Place = tuple[str, int]
+PartitionId = tuple[str, int]
 
 
-class Note(NamedTuple):
+class TransactionLogEntry(NamedTuple):
     """A record of `__transaction_state`: Kafka's TransactionLogValue."""
 
     producer_id: int
     epoch: int
     status: int
-    places: frozenset[Place]
+    partitions: frozenset[PartitionId]
     """The partitions in the transaction. Empty in the entry that completes it."""
-    at_ms: int
-    began_ms: int
+    updated_ms: int
+    started_ms: int
 
 
 class _Marker(NamedTuple):
     """A commit or abort marker that is missing from one partition."""
 
-    place: Place
+    partition: PartitionId
     producer_id: int
     epoch: int
     coordinator_epoch: int
     """The coordinator epoch of the producer's last marker in this partition. The broker refuses an older one."""
-    commits: bool
+    is_commit: bool
 
 
-def write_lost_markers(admin: AdminClient, config: dict[str, Any], access: dict[str, Any]) -> int:
+def write_lost_markers(admin: AdminClient, consumer_config: dict[str, Any], kafka_python_config: dict[str, Any]) -> int:
     """Write the missing markers of completed transactions, and return how many were written.
 
     Transactions that the coordinator still considers open are left alone. `consumer_config` is for librdkafka. Raises
     KafkaException or ClusterError.
     """
-    waiting = _places_behind_open_transactions(admin)
-    if not waiting:
+    blocked = _find_blocked_partitions(admin)
+    if not blocked:
         return 0
     # Imported lazily, because kafka-python takes about 0.1 s to load.
     from kafka.errors import KafkaError as RefusedError
 
     try:
-        with _MarkerWriter(access) as writer:
+        with _MarkerWriter(kafka_python_config) as writer:
             # Producers may be active. A marker is lost only if the same transaction is open in the partition both
             # before and after reading the transaction log, and that log shows it as complete.
-            before = writer.open_in(waiting)
-            notes = list(_notes(admin, config, {producer.producer_id for _, producer in before}))
-            missing = list(_markers([one for one in writer.open_in(waiting) if one in before], notes))
+            open_before = writer.fetch_open_transactions(blocked)
+            entries = list(
+                _read_transaction_log(admin, consumer_config, {producer.producer_id for _, producer in open_before})
+            )
+            missing = list(
+                _find_missing_markers(
+                    [
+                        transaction
+                        for transaction in writer.fetch_open_transactions(blocked)
+                        if transaction in open_before
+                    ],
+                    entries,
+                )
+            )
             for marker in missing:
                 writer.write(marker)
     except RefusedError as error:
@@ -77,50 +88,63 @@ def write_lost_markers(admin: AdminClient, config: dict[str, Any], access: dict[
     return len(missing)
 
 
-def _places_behind_open_transactions(admin: AdminClient) -> list[TopicPartition]:
+def _find_blocked_partitions(admin: AdminClient) -> list[TopicPartition]:
     topics = admin.list_topics(timeout=_TIMEOUT_S).topics
-    places = [TopicPartition(name, number) for name, topic in topics.items() for number in topic.partitions]
-    ends = [_ends(admin, places, level) for level in (IsolationLevel.READ_COMMITTED, IsolationLevel.READ_UNCOMMITTED)]
-    return [place for place, stable, high in zip(places, *ends, strict=True) if stable < high]
+    partitions = [TopicPartition(name, index) for name, topic in topics.items() for index in topic.partitions]
+    end_offsets = [
+        _fetch_end_offsets(admin, partitions, level)
+        for level in (IsolationLevel.READ_COMMITTED, IsolationLevel.READ_UNCOMMITTED)
+    ]
+    return [
+        partition
+        for partition, last_stable, high_watermark in zip(partitions, *end_offsets, strict=True)
+        if last_stable < high_watermark
+    ]
 
 
-def _ends(admin: AdminClient, places: list[TopicPartition], level: IsolationLevel) -> list[int]:
+def _fetch_end_offsets(admin: AdminClient, partitions: list[TopicPartition], level: IsolationLevel) -> list[int]:
     spec: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-    ends = list_offsets("find the ends of the topics", admin, dict.fromkeys(places, spec), level, _TIMEOUT_S)
-    return [ends[place] for place in places]
+    end_offsets = list_offsets("find the ends of the topics", admin, dict.fromkeys(partitions, spec), level, _TIMEOUT_S)
+    return [end_offsets[partition] for partition in partitions]
 
 
-def _notes(admin: AdminClient, config: dict[str, Any], producer_ids: set[int]) -> Iterator[Note]:
+def _read_transaction_log(
+    admin: AdminClient, consumer_config: dict[str, Any], producer_ids: set[int]
+) -> Iterator[TransactionLogEntry]:
     """Yield the entries of these producers, in order per producer. Compaction may have left only the latest."""
-    numbers = admin.list_topics(_COORDINATORS_LOG, timeout=_TIMEOUT_S).topics[_COORDINATORS_LOG].partitions
-    places = [TopicPartition(_COORDINATORS_LOG, number, OFFSET_BEGINNING) for number in numbers]
+    indexes = (
+        admin.list_topics(_TRANSACTION_STATE_TOPIC, timeout=_TIMEOUT_S).topics[_TRANSACTION_STATE_TOPIC].partitions
+    )
+    partitions = [TopicPartition(_TRANSACTION_STATE_TOPIC, index, OFFSET_BEGINNING) for index in indexes]
     # Stop at the current end offsets: while a producer is active no fetch is empty, so librdkafka never reports EOF.
-    ends = dict(zip(numbers, _ends(admin, places, IsolationLevel.READ_UNCOMMITTED), strict=True))
+    end_offsets = dict(
+        zip(indexes, _fetch_end_offsets(admin, partitions, IsolationLevel.READ_UNCOMMITTED), strict=True)
+    )
     options = {"group.id": "epochfence-broker", "enable.auto.commit": False, "enable.partition.eof": True}
-    reader = Consumer({**config, **options})
+    consumer = Consumer({**consumer_config, **options})
     try:
-        reader.assign(places)
-        unread = {number for number, end in ends.items() if end}
+        consumer.assign(partitions)
+        unread = {index for index, end in end_offsets.items() if end}
         while unread:
-            first = reader.poll(_TIMEOUT_S)
+            first = consumer.poll(_TIMEOUT_S)
             if first is None:
-                raise ClusterError(f"the broker does not give out {_COORDINATORS_LOG}")
-            for message in [first, *reader.consume(10_000, 0)]:
+                raise ClusterError(f"the broker does not give out {_TRANSACTION_STATE_TOPIC}")
+            for message in [first, *consumer.consume(10_000, 0)]:
                 error = message.error()
                 value = message.value()
-                number = message.partition() or 0
+                index = message.partition() or 0
                 if error is not None and error.code() != KafkaError._PARTITION_EOF:
-                    raise ClusterError(f"{_COORDINATORS_LOG} cannot be read: {error}")
-                if error is not None or (message.offset() or 0) + 1 >= ends[number]:
-                    unread.discard(number)
+                    raise ClusterError(f"{_TRANSACTION_STATE_TOPIC} cannot be read: {error}")
+                if error is not None or (message.offset() or 0) + 1 >= end_offsets[index]:
+                    unread.discard(index)
                 # The int64 producer id follows the int16 version.
                 if error is None and value is not None and int.from_bytes(value[2:10]) in producer_ids:
-                    yield note_of(value)
+                    yield decode_transaction_entry(value)
     finally:
-        reader.close()
+        consumer.close()
 
 
-def note_of(value: bytes) -> Note:
+def decode_transaction_entry(value: bytes) -> TransactionLogEntry:
     """Decode a TransactionLogValue.
 
     Layout: version (int16), producer id (int64), epoch (int16), timeout (int32), status (int8), an array of (topic,
@@ -129,42 +153,42 @@ def note_of(value: bytes) -> Note:
     """
     read = BytesIO(value).read
 
-    def numbers(form: str) -> tuple[int, ...]:
-        return struct.unpack(f">{form}", read(struct.calcsize(f">{form}")))
+    def unpack(fmt: str) -> tuple[int, ...]:
+        return struct.unpack(f">{fmt}", read(struct.calcsize(f">{fmt}")))
 
-    def varint() -> int:
+    def read_varint() -> int:
         (byte,) = read(1)
         if byte < 128:
             return byte
-        return byte & 127 | varint() << 7
+        return byte & 127 | read_varint() << 7
 
-    def length(form: str) -> int:
+    def read_length(fmt: str) -> int:
         if version:
-            return varint() - 1
-        return numbers(form)[0]
+            return read_varint() - 1
+        return unpack(fmt)[0]
 
-    version, producer_id, epoch, _timeout_ms, status = numbers("hqhib")
-    places: set[Place] = set()
-    for _ in range(length("i")):
-        topic = read(length("h")).decode()
-        places.update((topic, number) for number in numbers(f"{length('i')}i"))
-        for _ in range(varint() if version else 0):
-            varint()  # the tag
-            read(varint())
-    return Note(producer_id, epoch, status, frozenset(places), *numbers("qq"))
+    version, producer_id, epoch, _timeout_ms, status = unpack("hqhib")
+    partitions: set[PartitionId] = set()
+    for _ in range(read_length("i")):
+        topic = read(read_length("h")).decode()
+        partitions.update((topic, index) for index in unpack(f"{read_length('i')}i"))
+        for _ in range(read_varint() if version else 0):
+            read_varint()  # the tag
+            read(read_varint())
+    return TransactionLogEntry(producer_id, epoch, status, frozenset(partitions), *unpack("qq"))
 
 
 class _MarkerWriter:
     """Wraps kafka-python's admin client, because librdkafka supports neither DescribeProducers nor WriteTxnMarkers."""
 
-    def __init__(self, access: dict[str, Any]) -> None:
+    def __init__(self, kafka_python_config: dict[str, Any]) -> None:
         from kafka import TopicPartition as Asked
         from kafka.admin import KafkaAdminClient
 
         logging.getLogger("kafka").addHandler(logging.NullHandler())
         logging.getLogger("kafka").propagate = False
-        self._asked = Asked
-        self._admin = KafkaAdminClient(client_id="epochfence-broker", **access)
+        self._topic_partition_type = Asked
+        self._admin = KafkaAdminClient(client_id="epochfence-broker", **kafka_python_config)
 
     def __enter__(self) -> "_MarkerWriter":
         return self
@@ -172,12 +196,14 @@ class _MarkerWriter:
     def __exit__(self, *_: object) -> None:
         self._admin.close()
 
-    def open_in(self, places: Iterable[TopicPartition]) -> list[tuple[Place, Any]]:
+    def fetch_open_transactions(self, partitions: Iterable[TopicPartition]) -> list[tuple[PartitionId, Any]]:
         """Return (partition, producer state) for each open transaction in these partitions."""
-        described = self._admin.describe_producers([self._asked(place.topic, place.partition) for place in places])
+        state_by_partition = self._admin.describe_producers(
+            [self._topic_partition_type(partition.topic, partition.partition) for partition in partitions]
+        )
         return [
-            ((place.topic, place.partition), producer)
-            for place, state in described.items()
+            ((partition.topic, partition.partition), producer)
+            for partition, state in state_by_partition.items()
             for producer in state.active_producers
             if producer.current_transaction_start_offset >= 0
         ]
@@ -187,15 +213,15 @@ class _MarkerWriter:
         from kafka.errors import for_code
         from kafka.protocol.producer.transaction import WriteTxnMarkersRequest
 
-        name, number = marker.place
-        ended = WriteTxnMarkersRequest.WritableTxnMarker
-        topic = ended.WritableTxnMarkerTopic(name=name, partition_indexes=[number])
+        name, index = marker.partition
+        marker_type = WriteTxnMarkersRequest.WritableTxnMarker
+        topic = marker_type.WritableTxnMarkerTopic(name=name, partition_indexes=[index])
         request = WriteTxnMarkersRequest(
             markers=[
-                ended(
+                marker_type(
                     producer_id=marker.producer_id,
                     producer_epoch=marker.epoch,
-                    transaction_result=marker.commits,
+                    transaction_result=marker.is_commit,
                     topics=[topic],
                     coordinator_epoch=marker.coordinator_epoch,
                 )
@@ -204,22 +230,36 @@ class _MarkerWriter:
         response = self._admin._manager.run(self._send, request)
         code = response.markers[0].topics[0].partitions[0].error_code
         if code != 0:
-            raise ClusterError(f"{name}[{number}]: {for_code(code).__name__}")
+            raise ClusterError(f"{name}[{index}]: {for_code(code).__name__}")
 
     async def _send(self, request: Any) -> Any:
         (node,) = self._admin._manager.cluster.brokers()
         return await self._admin._manager.send(request, node_id=node.node_id)
 
 
-def _markers(still_open: list[tuple[Place, Any]], notes: list[Note]) -> Iterator[_Marker]:
-    for place, producer in still_open:
-        own = [n for n in notes if n.producer_id == producer.producer_id and n.epoch >= producer.producer_epoch]
-        end = end_of(place, producer.last_timestamp, own)
-        if end is not None:
-            yield _Marker(place, end.producer_id, end.epoch, producer.coordinator_epoch, end.status == _COMMITTED)
+def _find_missing_markers(
+    still_open: list[tuple[PartitionId, Any]], entries: list[TransactionLogEntry]
+) -> Iterator[_Marker]:
+    for partition, producer in still_open:
+        producer_entries = [
+            entry
+            for entry in entries
+            if entry.producer_id == producer.producer_id and entry.epoch >= producer.producer_epoch
+        ]
+        completion = find_completion(partition, producer.last_timestamp, producer_entries)
+        if completion is not None:
+            yield _Marker(
+                partition,
+                completion.producer_id,
+                completion.epoch,
+                producer.coordinator_epoch,
+                completion.status == _COMPLETE_COMMIT,
+            )
 
 
-def end_of(place: Place, record_ms: int, notes: list[Note]) -> Note | None:
+def find_completion(
+    partition: PartitionId, record_ms: int, entries: list[TransactionLogEntry]
+) -> TransactionLogEntry | None:
     """Return the entry that completed the transaction of a producer's last record in `partition`.
 
     `record_ms` is that record's timestamp. Return None if the transaction is still open or cannot be identified.
@@ -227,12 +267,12 @@ def end_of(place: Place, record_ms: int, notes: list[Note]) -> Note | None:
     Log order is preferred because clocks can step back. Timestamps are the fallback when no entry of the transaction
     lists the partition: it was compacted away, or the broker does not verify transactions.
     """
-    last = max((at for at, note in enumerate(notes) if place in note.places), default=None)
-    ends = [note for note in notes[last:] if note.status in (_COMMITTED, _ABORTED)]
-    listed = ends[0] if ends and last is not None else None
+    last_index = max((index for index, entry in enumerate(entries) if partition in entry.partitions), default=None)
+    completions = [entry for entry in entries[last_index:] if entry.status in (_COMPLETE_COMMIT, _COMPLETE_ABORT)]
+    candidate = completions[0] if completions and last_index is not None else None
     # Fall back to timestamps if there is no candidate, or it completed before the record was written.
-    if listed is None or listed.began_ms <= listed.at_ms < record_ms:
-        if notes and notes[-1].places and notes[-1].began_ms <= record_ms:
+    if candidate is None or candidate.started_ms <= candidate.updated_ms < record_ms:
+        if entries and entries[-1].partitions and entries[-1].started_ms <= record_ms:
             return None  # the record may belong to the transaction that is open now
-        return next((end for end in ends if end.began_ms <= record_ms <= end.at_ms), listed)
-    return listed
+        return next((entry for entry in completions if entry.started_ms <= record_ms <= entry.updated_ms), candidate)
+    return candidate

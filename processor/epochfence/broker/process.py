@@ -14,13 +14,13 @@ from pathlib import Path
 
 from epochfence.log.local_broker import is_ours
 
-POLL_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
-def spawn(command: Sequence[str], console: Path, directory: Path | None = None) -> int:
+def spawn(command: Sequence[str], output_file: Path, directory: Path | None = None) -> int:
     """Start a detached process in `directory`, append its output to `output_file`, and return its pid."""
-    console.touch(mode=0o600)
-    with console.open("ab") as output:
+    output_file.touch(mode=0o600)
+    with output_file.open("ab") as output:
         # A new session shields the broker from Ctrl-C and terminal hangup. os.posix_spawn cannot create one if Python
         # was built against an old C library, as conda's is.
         process = subprocess.Popen(
@@ -36,7 +36,9 @@ def spawn(command: Sequence[str], console: Path, directory: Path | None = None) 
     return process.pid
 
 
-def run(command: Sequence[str], timeout_s: float, directory: Path | None = None) -> "subprocess.CompletedProcess[str]":
+def run_java_tool(
+    command: Sequence[str], timeout_s: float, directory: Path | None = None
+) -> "subprocess.CompletedProcess[str]":
     """Run a Java program to completion and capture its output. Raises subprocess.TimeoutExpired."""
     return subprocess.run(
         command,
@@ -56,19 +58,19 @@ def _java_environment() -> dict[str, str]:
     return {**os.environ, "LC_ALL": "C.UTF-8"}
 
 
-def terminate(pid: int, token: str, patience_s: float) -> None:
+def terminate(pid: int, token: str, timeout_s: float) -> None:
     """Stop the broker with SIGTERM, and with SIGKILL if it is still running after `timeout_s`."""
-    for end, wait_s in ((signal.SIGTERM, patience_s), (signal.SIGKILL, patience_s)):
-        if not _signal_if_ours(pid, token, end):
+    for signum, wait_s in ((signal.SIGTERM, timeout_s), (signal.SIGKILL, timeout_s)):
+        if not _signal_if_broker(pid, token, signum):
             return
         deadline = time.monotonic() + wait_s
         while time.monotonic() < deadline:
             if not is_ours(pid, token):
                 return
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
 
 
-def _signal_if_ours(pid: int, token: str, end: signal.Signals) -> bool:
+def _signal_if_broker(pid: int, token: str, signum: signal.Signals) -> bool:
     """Signal the process. Return False if it has exited or does not have the token.
 
     The pidfd is opened before the token is checked. If the pid is reused between the check and the signal, the pidfd
@@ -79,17 +81,17 @@ def _signal_if_ours(pid: int, token: str, end: signal.Signals) -> bool:
         if not is_ours(pid, token):
             return False
         with suppress(ProcessLookupError):
-            os.kill(pid, end)
+            os.kill(pid, signum)
         return True
     try:
-        handle = os.pidfd_open(pid)
+        pidfd = os.pidfd_open(pid)
     except OSError:
         return False
     try:
         if not is_ours(pid, token):
             return False
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(handle, end)
+            signal.pidfd_send_signal(pidfd, signum)
         return True
     finally:
-        os.close(handle)
+        os.close(pidfd)

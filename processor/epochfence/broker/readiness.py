@@ -12,14 +12,14 @@ from epochfence.errors import ClusterError
 from epochfence.log.kafka.group_requests import request_description
 from epochfence.log.local_broker import LIBRDKAFKA_LOGGER
 
-POLL_S = 0.05
-_ASK_S = 2.0
-_PROBE = "epochfence-broker-ready"
+POLL_INTERVAL_S = 0.05
+_REQUEST_TIMEOUT_S = 2.0
+_PROBE_ID = "epochfence-broker-ready"
 """The group id and transactional id of the checks. Constant, so that ids do not pile up in the coordinator's log."""
 
 
 def wait_until_ready(
-    bootstrap_servers: str, timeout_s: float, still_alive: Callable[[], None], options: dict[str, Any] | None = None
+    bootstrap_servers: str, timeout_s: float, check_alive: Callable[[], None], options: dict[str, Any] | None = None
 ) -> None:
     """Wait until the broker serves metadata, groups and transactions. Raise ClusterError after `timeout_s`.
 
@@ -28,49 +28,51 @@ def wait_until_ready(
     deadline = time.monotonic() + timeout_s
     host, port = bootstrap_servers.rsplit(":", 1)
     # Poll with a raw TCP connection first, to avoid the Kafka client's reconnect backoff.
-    _until(lambda: _connects(host, int(port)), deadline, still_alive, bootstrap_servers)
+    _poll_until(lambda: _can_connect(host, int(port)), deadline, check_alive, bootstrap_servers)
     config: dict[str, Any] = {
         "bootstrap.servers": bootstrap_servers,
         "reconnect.backoff.max.ms": 200,
         **(options or {}),
     }
     admin = AdminClient(config, logger=LIBRDKAFKA_LOGGER)
-    producer = Producer({**config, "transactional.id": _PROBE}, logger=LIBRDKAFKA_LOGGER)
-    _until(lambda: bool(admin.list_topics(timeout=_ASK_S).brokers), deadline, still_alive, bootstrap_servers)
+    producer = Producer({**config, "transactional.id": _PROBE_ID}, logger=LIBRDKAFKA_LOGGER)
+    _poll_until(
+        lambda: bool(admin.list_topics(timeout=_REQUEST_TIMEOUT_S).brokers), deadline, check_alive, bootstrap_servers
+    )
     # Each of these makes the broker create an internal topic and load the coordinator.
-    _until(lambda: _transactions_work(producer), deadline, still_alive, bootstrap_servers)
-    _until(lambda: _groups_work(admin), deadline, still_alive, bootstrap_servers)
+    _poll_until(lambda: _can_init_transactions(producer), deadline, check_alive, bootstrap_servers)
+    _poll_until(lambda: _can_describe_group(admin), deadline, check_alive, bootstrap_servers)
 
 
-def _until(
-    answers: Callable[[], bool], deadline: float, still_alive: Callable[[], None], bootstrap_servers: str
+def _poll_until(
+    is_ready: Callable[[], bool], deadline: float, check_alive: Callable[[], None], bootstrap_servers: str
 ) -> None:
     while True:
-        still_alive()
+        check_alive()
         try:
-            if answers():
+            if is_ready():
                 return
             reason = "not ready"
         except (KafkaException, OSError) as error:
             reason = str(error)
         if time.monotonic() >= deadline:
             raise ClusterError(f"the broker at {bootstrap_servers} did not become ready in time: {reason}")
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _connects(host: str, port: int) -> bool:
-    with socket.create_connection((host, port), timeout=_ASK_S):
+def _can_connect(host: str, port: int) -> bool:
+    with socket.create_connection((host, port), timeout=_REQUEST_TIMEOUT_S):
         return True
 
 
-def _transactions_work(producer: Producer) -> bool:
-    producer.init_transactions(_ASK_S)
+def _can_init_transactions(producer: Producer) -> bool:
+    producer.init_transactions(_REQUEST_TIMEOUT_S)
     return True
 
 
-def _groups_work(admin: AdminClient) -> bool:
+def _can_describe_group(admin: AdminClient) -> bool:
     try:
-        request_description(admin, _PROBE, _ASK_S).result()
+        request_description(admin, _PROBE_ID, _REQUEST_TIMEOUT_S).result()
     except KafkaException as error:
         # Only a coordinator can answer that the group does not exist.
         return bool(error.args[0].name() == "GROUP_ID_NOT_FOUND")

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 import pytest
 
 from epochfence.broker import LocalBroker, pinned_image
-from epochfence.broker.configuration import container_environment
+from epochfence.broker.configuration import build_container_environment
 from epochfence.broker.local import free_port
 from epochfence.broker.readiness import wait_until_ready
 from epochfence.errors import install_command
@@ -94,7 +94,7 @@ def container() -> Iterator[Cluster]:
         broker = DockerContainer(image)
         # Bind to loopback only: with_bind_ports would expose the port on every interface.
         broker.ports[f"{port}/tcp"] = ("127.0.0.1", port)  # type: ignore[assignment]
-        for name, value in container_environment(port).items():
+        for name, value in build_container_environment(port).items():
             broker.with_env(name, value)
         broker.with_env("KAFKA_JVM_PERFORMANCE_OPTS", SHORT_LIVED_JAVA)
         broker.with_env("KAFKA_LOG4J_ROOT_LOGLEVEL", "WARN")  # INFO has many lines for each new partition

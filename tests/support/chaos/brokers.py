@@ -35,7 +35,7 @@ from kafka import TopicPartition as AskedPartition
 from kafka.admin import KafkaAdminClient
 
 from epochfence.broker import java
-from epochfence.broker.configuration import SINGLE_NODE, as_properties
+from epochfence.broker.configuration import SINGLE_NODE_PROPERTIES, format_properties
 from epochfence.broker.local import free_port
 from epochfence.broker.lost_markers import write_lost_markers
 from epochfence.broker.process import is_ours, spawn
@@ -88,7 +88,7 @@ class Brokers:
     def __init__(
         self, directory: Path, proxy_ports: Mapping[int, int], properties: Mapping[str, str], version: str | None = None
     ) -> None:
-        self._pom = re.sub(rb"(?<=<kafka.version>)[^<]+", version.encode(), java.pom()) if version else None
+        self._pom = re.sub(rb"(?<=<kafka.version>)[^<]+", version.encode(), java.read_pom()) if version else None
         self.directory, self.nodes = directory.resolve(), tuple(proxy_ports)
         count = len(self.nodes)
         self._voters = self.nodes if count == len(NODES) else self.nodes[:1]
@@ -344,7 +344,7 @@ class Brokers:
             self._copy_format(self.nodes[0], node)
 
     def _write_properties(self, node: int) -> None:
-        (self._home(node) / "server.properties").write_text(as_properties(self._properties(node)))
+        (self._home(node) / "server.properties").write_text(format_properties(self._properties(node)))
 
     def _format(self, node: int) -> None:
         cluster_id = base64.urlsafe_b64encode(uuid.uuid4().bytes).decode()[:22]
@@ -382,7 +382,7 @@ class Brokers:
         if node not in self._voters:
             del listeners["CONTROLLER"]
         return {
-            **SINGLE_NODE,
+            **SINGLE_NODE_PROPERTIES,
             **self._more,
             "node.id": str(node),
             "process.roles": "broker,controller" if node in self._voters else "broker",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import confluent_kafka
 
-from epochfence.broker.java import pom
+from epochfence.broker.java import read_pom
 from epochfence.protocol.vocabulary import RULES_VERSION
 from tests.support.chaos.stage import Outcome
 
@@ -118,7 +118,7 @@ def _replace(command: str, text: str, brokers: str = "three brokers") -> None:
 
 def circumstances(brokers: str = "three brokers") -> str:
     """Where and when, for a reader of the figures."""
-    kafka = re.search(rb"<kafka.version>(.*)</kafka.version>", pom())
+    kafka = re.search(rb"<kafka.version>(.*)</kafka.version>", read_pom())
     busy, day = os.getloadavg()[2], datetime.now(UTC)
     return (
         f"{day:%Y-%m-%d}, {os.cpu_count()} cores, load average {busy:.0f}; "

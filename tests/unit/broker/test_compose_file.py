@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import yaml
 
-from epochfence.broker.configuration import SINGLE_NODE
+from epochfence.broker.configuration import SINGLE_NODE_PROPERTIES
 from epochfence.broker.docker import OFFICIAL_IMAGE
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -43,7 +43,7 @@ def test_no_port_is_open_to_another_machine(services: dict[str, Any]) -> None:
 )
 def test_the_broker_has_the_options_of_the_local_one(services: dict[str, Any], option: str) -> None:
     variable = f"KAFKA_{option.upper().replace('.', '_')}"
-    assert str(services["kafka"]["environment"][variable]) == SINGLE_NODE[option]
+    assert str(services["kafka"]["environment"][variable]) == SINGLE_NODE_PROPERTIES[option]
 
 
 def test_the_processor_waits_for_the_topics_and_the_topics_for_the_broker(services: dict[str, Any]) -> None:

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from epochfence.broker.lost_markers import Note, end_of, note_of
+from epochfence.broker.lost_markers import TransactionLogEntry, decode_transaction_entry, find_completion
 
 ONGOING, COMMITS, ABORTS, COMMITTED, ABORTED = 1, 2, 3, 4, 5
 HERE, THERE = ("decisions", 0), ("decisions", 1)
@@ -14,7 +14,8 @@ RECORD_MS = 1_000
 def transaction(place, began_ms, ended_ms, *statuses):
     """The notes of one transaction. The last one of a complete transaction lists no partitions."""
     return [
-        Note(7, 0, status, frozenset([place] if status < COMMITTED else []), ended_ms, began_ms) for status in statuses
+        TransactionLogEntry(7, 0, status, frozenset([place] if status < COMMITTED else []), ended_ms, began_ms)
+        for status in statuses
     ]
 
 
@@ -43,7 +44,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_a_marker_is_that_of_the_records_own_transaction(case):
     notes, status = CASES[case]
-    end = end_of(HERE, RECORD_MS, notes)
+    end = find_completion(HERE, RECORD_MS, notes)
     assert (end and end.status) == status
 
 
@@ -58,4 +59,4 @@ def test_a_marker_is_that_of_the_records_own_transaction(case):
 )
 def test_both_versions_of_a_note_are_read(version, listed, places):
     value = struct.pack(">hqhib", version, 7, 2, 10_000, COMMITS) + listed + struct.pack(">qq", 1010, 990)
-    assert note_of(value) == Note(7, 2, COMMITS, places, 1010, 990)
+    assert decode_transaction_entry(value) == TransactionLogEntry(7, 2, COMMITS, places, 1010, 990)
