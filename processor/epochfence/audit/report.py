@@ -23,7 +23,7 @@ from epochfence.audit.escalated_calls import EscalatedCalls, find_tools_without_
 from epochfence.audit.outcome_counts import CallIndex, Group
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.call_view import CallView, State
-from epochfence.call_view.repeated_undos import RepeatedUndos
+from epochfence.call_view.repeated_undos import RepeatedUndoDetector
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_about_ledger
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Status, Verdict
@@ -629,7 +629,7 @@ class _PartitionTally:
         self._report = report
         self._calls: dict[str, _CallInRange] = {}
         self._last_writer = LastWriter()
-        self._repeated_undos = RepeatedUndos()
+        self._repeated_undos = RepeatedUndoDetector()
         self._orphans: dict[_CallKey, Noted] = {}
         self._double_compensations: dict[_CallKey, Noted] = {}
         self._ghost_writes: dict[_CallKey, Noted] = {}
@@ -660,7 +660,7 @@ class _PartitionTally:
         call = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
         if decision.orphaned_effect:
             _record_occurrence(self._orphans, call, decided)
-        if self._repeated_undos.take(decision):
+        if self._repeated_undos.observe(decision):
             _record_occurrence(self._double_compensations, call, decided)
         if decision.event is EventType.RESULT and decision.reason is Reason.STALE_EPOCH:
             self._record_late_result(call, tracked, decision)

@@ -9,10 +9,10 @@ from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Action, EventType, Kind, Status, Verdict
 
-_ANSWERED = frozenset({Verdict.COMMIT, Verdict.SETTLE, Verdict.ESCALATE})
+_FINAL_VERDICTS = frozenset({Verdict.COMMIT, Verdict.SETTLE, Verdict.ESCALATE})
 
 
-def released_by(decision: Decision) -> Dispatch | None:
+def get_runnable_dispatch(decision: Decision) -> Dispatch | None:
     """Return the dispatch to run, if any. An epoch opened only to close the call by hand has nothing to run."""
     if decision.dispatch is None or prepares_keeping(decision):
         return None
@@ -29,7 +29,7 @@ def ends_dispatch(decision: Decision, action: Action, token: tuple[int | None, i
         return True
     if action is Action.CALL:
         return decision.status is not Status.INFLIGHT
-    return decision.event is EventType.COMPENSATION and decision.verdict in _ANSWERED
+    return decision.event is EventType.COMPENSATION and decision.verdict in _FINAL_VERDICTS
 
 
 def waits_for_compensator(record: CallRecord) -> bool:

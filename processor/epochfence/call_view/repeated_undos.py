@@ -17,27 +17,27 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 
 _MAX_CALLS = 10_000
-_BY_HAND = Why.BY_HAND.encode()
-_KEPT = KEPT_EXECUTION_ID.encode()
+_MANUAL_MARKER = Why.BY_HAND.encode()
+_KEPT_MARKER = KEPT_EXECUTION_ID.encode()
 
 
 class _ClosedWithoutUndo(NamedTuple):
     incarnation: int | None
-    first_undo: str | None = None
+    first_execution_id: str | None = None
     """The first undo execution that succeeded after the call was closed."""
 
 
-class RepeatedUndos:
+class RepeatedUndoDetector:
     """Tracks one partition's OKs. Replaying a decision, as after an aborted transaction, gives the same result."""
 
     def __init__(self) -> None:
-        self._closed: OrderedDict[bytes, _ClosedWithoutUndo] = OrderedDict()
+        self._closed_without_undo: OrderedDict[bytes, _ClosedWithoutUndo] = OrderedDict()
 
-    def may_need(self, key: bytes, value: bytes) -> bool:
+    def may_be_relevant(self, key: bytes, value: bytes) -> bool:
         """Check, without decoding it, whether `observe` must see this Compensation even if it is not flagged."""
-        return key in self._closed or _BY_HAND in value or _KEPT in value
+        return key in self._closed_without_undo or _MANUAL_MARKER in value or _KEPT_MARKER in value
 
-    def take(self, decision: Decision) -> bool:
+    def observe(self, decision: Decision) -> bool:
         """Process the next decision, and return whether it shows a repeated undo."""
         if decision.outcome is not Outcome.OK:
             return False
@@ -45,26 +45,26 @@ class RepeatedUndos:
         is_double = decision.reason is Reason.DOUBLE_COMPENSATION
         if not _is_from_undo(decision):
             if not is_double:
-                self._remember(key, _ClosedWithoutUndo(decision.incarnation))
+                self._store(key, _ClosedWithoutUndo(decision.incarnation))
             return False
         if not is_double:
             if decision.verdict is not Verdict.REJECT:  # the first OK under a new key, after a late effect
-                self._closed.pop(key, None)
+                self._closed_without_undo.pop(key, None)
             return False
-        closed = self._closed.get(key)
+        closed = self._closed_without_undo.get(key)
         if closed is None or closed.incarnation != decision.incarnation:
             return True
-        if closed.first_undo is None:
-            self._remember(key, closed._replace(first_undo=decision.execution_id))
+        if closed.first_execution_id is None:
+            self._store(key, closed._replace(first_execution_id=decision.execution_id))
             return False
-        return closed.first_undo != decision.execution_id
+        return closed.first_execution_id != decision.execution_id
 
-    def _remember(self, key: bytes, closed: _ClosedWithoutUndo) -> None:
-        self._closed[key] = closed
-        self._closed.move_to_end(key)
-        if len(self._closed) > _MAX_CALLS:
-            self._closed.popitem(last=False)
+    def _store(self, key: bytes, closed: _ClosedWithoutUndo) -> None:
+        self._closed_without_undo[key] = closed
+        self._closed_without_undo.move_to_end(key)
+        if len(self._closed_without_undo) > _MAX_CALLS:
+            self._closed_without_undo.popitem(last=False)
 
 
-def _is_from_undo(ok: Decision) -> bool:
-    return ok.execution_id != KEPT_EXECUTION_ID and remark_of(ok.input.event_id).why != Why.BY_HAND
+def _is_from_undo(decision: Decision) -> bool:
+    return decision.execution_id != KEPT_EXECUTION_ID and remark_of(decision.input.event_id).why != Why.BY_HAND

@@ -38,7 +38,7 @@ class State(StrEnum):
         return self in (State.RUNNING, State.BEING_UNDONE, State.NEEDS_A_PERSON)
 
 
-_OF_STATUS = {
+_STATE_BY_STATUS = {
     Status.INFLIGHT: State.RUNNING,
     Status.COMPENSATING: State.BEING_UNDONE,
     Status.CANCELLED: State.FAILED,
@@ -46,13 +46,13 @@ _OF_STATUS = {
 }
 
 
-def state_named(word: str) -> State:
+def parse_state(name: str) -> State:
     """Parse a state name, accepting `-` or `_` for spaces. Raises UsageError if it is unknown."""
     try:
-        return State(word.strip().lower().replace("-", " ").replace("_", " "))
+        return State(name.strip().lower().replace("-", " ").replace("_", " "))
     except ValueError:
         names = ", ".join(state.replace(" ", "-") for state in State)
-        raise UsageError(f"{word!r:.60} is no outcome: choose one of {names}") from None
+        raise UsageError(f"{name!r:.60} is no outcome: choose one of {names}") from None
 
 
 def state_after(decision: Decision) -> State | None:
@@ -67,7 +67,7 @@ def state_after(decision: Decision) -> State | None:
     if decision.event is EventType.TIMEOUT and prepares_keeping(decision):
         return None
     if decision.status is not Status.COMMITTED:
-        return _OF_STATUS.get(decision.status, State.NEEDS_A_PERSON)
+        return _STATE_BY_STATUS.get(decision.status, State.NEEDS_A_PERSON)
     if decision.dispatch is not None:
         return State.BEING_UNDONE
     if decision.verdict is Verdict.ESCALATE or decision.unsettled or decision.orphaned_effect:
@@ -87,7 +87,7 @@ def state_of_record(record: CallRecord) -> State:
     The record does not show whether the final clean-up attempt has failed, so that attempt already counts as escalated.
     """
     if record.status is not Status.COMMITTED:
-        return _OF_STATUS.get(record.status, State.NEEDS_A_PERSON)
+        return _STATE_BY_STATUS.get(record.status, State.NEEDS_A_PERSON)
     if record.committed_outcome is Outcome.SUCCESS:
         return State.DONE
     if is_cleaning_up(record) and record.live_epoch < record.max_epochs:
@@ -106,10 +106,10 @@ def is_cleaning_up(record: CallRecord) -> bool:
     return record.cleanup_in_flight and record.orphan_epoch != record.live_epoch
 
 
-def taken_back(of_undo: State) -> State:
+def state_after_rollback(undo_state: State) -> State:
     """Return the state of a successful call, given the state of the separate call that rolls it back."""
-    if of_undo is State.RUNNING:
+    if undo_state is State.RUNNING:
         return State.BEING_UNDONE
-    if of_undo is State.FAILED:
+    if undo_state is State.FAILED:
         return State.DONE
-    return of_undo
+    return undo_state

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import ClassVar, Self
 
-from epochfence.call_view.states import State, state_after, taken_back
+from epochfence.call_view.states import State, state_after, state_after_rollback
 from epochfence.protocol.conventions import finishing, relations, remarks
 from epochfence.protocol.conventions.closings import Closer, closing_of, is_sent_by_operator, prepares_keeping
 from epochfence.protocol.conventions.failed_undos import UndoFailure, has_no_undo, is_of_a_fence, undo_failure_of
@@ -29,14 +29,14 @@ from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, EventType, Outcome, Reason, Status, Verdict
 
 NOT_STARTED = "it did not start"
-_GIVEN_UP_BY = {
+_ABORT_SOURCE_BY_CAUSE = {
     None: "error",
     Cause.DEADLINE: "timeout",
     Cause.WATCHDOG: "watchdog",
     Cause.CANCELLED: "cancelled",
     Cause.OPERATOR: "operator",
 }
-_WHY_OF_CAUSE = {
+_ABORT_REASON_BY_CAUSE = {
     Cause.DEADLINE: "deadline",
     Cause.WATCHDOG: "deadline: the watchdog asked",
     Cause.CANCELLED: "cancelled",
@@ -238,7 +238,7 @@ class CallView:
             return self
         return replace(
             self,
-            state=taken_back(undo.state),
+            state=state_after_rollback(undo.state),
             changed_at_ms=undo.changed_at_ms,
             given_up_at_ms=undo.opened_at_ms,
             given_up_by="request",
@@ -261,20 +261,20 @@ class CallView:
         """Apply the next decision, with its input event if available. Return whether `state` changed."""
         if decision.status is None:
             return False
-        self._take_position(decision)
-        if decision.reason is Reason.WRONG_INCARNATION or self._is_overruled(decision):
+        self._copy_protocol_state(decision)
+        if decision.reason is Reason.WRONG_INCARNATION or self._is_redundant_ok(decision):
             return False
         if decision.verdict is Verdict.OPEN:
-            self._take_opening(decision, event)
+            self._apply_opening(decision, event)
         elif decision.event is EventType.RESULT:
-            self._take_result(decision, event)
+            self._apply_result(decision, event)
         elif decision.event is EventType.COMPENSATION:
-            self._take_compensation(decision, event)
+            self._apply_compensation(decision, event)
         elif decision.verdict is Verdict.FENCE:
-            self._take_timeout(decision)
+            self._apply_timeout(decision)
         if decision.dispatch is not None:
-            self._take_dispatch(decision, decision.dispatch)
-        return self._enter(self._next_state(decision), decision.input.timestamp_ms)
+            self._apply_dispatch(decision, decision.dispatch)
+        return self._transition_to(self._next_state(decision), decision.input.timestamp_ms)
 
     def take_tool_call(self, call: ToolCall) -> None:
         """Apply the metadata that only the ToolCall event carries. Call this before `take`."""
@@ -284,7 +284,7 @@ class CallView:
         self.has_undo = not (is_of_a_fence(call) and has_no_undo(call))
         self.is_finishing |= finishing.is_finishing(call.labels)
 
-    def _take_position(self, decision: Decision) -> None:
+    def _copy_protocol_state(self, decision: Decision) -> None:
         if decision.live_epoch != self.live_epoch:
             self.closed_by = None
         self.seq = decision.seq
@@ -296,33 +296,33 @@ class CallView:
         if decision.verdict is Verdict.COMMIT:
             self.lost_arguments = self.has_arguments and decision.rules_version == 1
 
-    def _take_opening(self, decision: Decision, event: Event | None) -> None:
+    def _apply_opening(self, decision: Decision, event: Event | None) -> None:
         self.opened_at_ms = decision.input.timestamp_ms
         self.is_finishing |= finishing.opens_finishing_call(decision)
         if isinstance(event, ToolCall):
             self.take_tool_call(event)
 
-    def _take_timeout(self, decision: Decision) -> None:
+    def _apply_timeout(self, decision: Decision) -> None:
         if decision.cause not in (Cause.CANCELLED, Cause.OPERATOR) or prepares_keeping(decision):
             return
         self.is_finishing = remarks.remark_of(decision.input.event_id).why == Why.LATE_ANSWER
 
-    def _take_dispatch(self, decision: Decision, dispatch: Dispatch) -> None:
+    def _apply_dispatch(self, decision: Decision, dispatch: Dispatch) -> None:
         self.tool = dispatch.tool
         self.timeout_ms = dispatch.timeout_ms
         self.idempotency_key = dispatch.call_idempotency_key or dispatch.idempotency_key
         self.has_arguments = dispatch.arguments is not None
         if self.KEEPS_BODIES:
-            self._keep_bodies_of(dispatch)
+            self._store_bodies(dispatch)
         if dispatch.action is not Action.COMPENSATE:
             return
         self.is_reported = False
-        self.given_up_why = self.given_up_why or _given_up_why(decision)
+        self.given_up_why = self.given_up_why or _describe_abort(decision)
         if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
             self.given_up_at_ms = decision.input.timestamp_ms
-            self.given_up_by = _GIVEN_UP_BY.get(decision.cause, "operator")
+            self.given_up_by = _ABORT_SOURCE_BY_CAUSE.get(decision.cause, "operator")
 
-    def _keep_bodies_of(self, dispatch: Dispatch) -> None:
+    def _store_bodies(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
         if self.answer_source is None:
             self.answer = self.answer or dispatch.evidence
@@ -331,12 +331,12 @@ class CallView:
 
     # ---- tool results ------------------------------------------------------------------------------------------------
 
-    def _take_result(self, decision: Decision, event: Event | None) -> None:
+    def _apply_result(self, decision: Decision, event: Event | None) -> None:
         if decision.reason is Reason.OVERSIZED:
             self.given_up_why = self.given_up_why or Why.SIZE.value
         if decision.orphaned_effect and decision.status is Status.COMMITTED and decision.dispatch is None:
-            self._take_report(decision)
-        if not self._is_news(decision):
+            self._apply_reported_effect(decision)
+        if not self._adds_information(decision):
             return
         payload = event.payload if isinstance(event, Result) else decision.payload
         self.tool_outcome = decision.outcome
@@ -346,16 +346,16 @@ class CallView:
         if self.KEEPS_BODIES:
             self.answer = payload or self.answer
         if decision.outcome is Outcome.UNKNOWN:
-            self.tool_error = _error_in(decision)
+            self.tool_error = _describe_error(decision)
         elif decision.outcome is Outcome.FAILURE:
-            self.tool_error = _refusal_in(payload)
+            self.tool_error = _describe_refusal(payload)
             self.did_not_start = no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
         else:
             self.answer_source = finishing.finished_by(decision)
             self.is_resent = finishing.is_resent(decision)
             self.is_finished |= self.answer_source is not None and decision.verdict is Verdict.COMMIT
 
-    def _is_news(self, result: Decision) -> bool:
+    def _adds_information(self, result: Decision) -> bool:
         """Return whether this result should replace what is known about the tool's outcome."""
         if result.outcome is Outcome.UNKNOWN and self.tool_outcome is Outcome.SUCCESS:
             return False
@@ -363,7 +363,7 @@ class CallView:
             return True
         return result.reason is Reason.STALE_EPOCH and not self.is_answered
 
-    def _take_report(self, decision: Decision) -> None:
+    def _apply_reported_effect(self, decision: Decision) -> None:
         """Record an effect that was reported after the commit and got no undo."""
         self.is_reported = True
         if decision.unsettled:  # the call has run out of epochs for further undos
@@ -375,7 +375,7 @@ class CallView:
 
     # ---- undo results ------------------------------------------------------------------------------------------------
 
-    def _is_overruled(self, decision: Decision) -> bool:
+    def _is_redundant_ok(self, decision: Decision) -> bool:
         """Return whether this is a rejected OK that should be ignored, so that the first of two operators wins.
 
         A rejected OK still counts if an undo ran for a kept call, or if an operator confirms an undo.
@@ -387,29 +387,29 @@ class CallView:
         confirms_undo = self.closed_by is Closer.UNDO and closing_of(decision).by is Closer.PERSON
         return not confirms_undo
 
-    def _take_compensation(self, decision: Decision, event: Event | None) -> None:
+    def _apply_compensation(self, decision: Decision, event: Event | None) -> None:
         is_accepted = decision.verdict is not Verdict.REJECT
         if decision.outcome is Outcome.OK:
             if is_accepted or decision.reason is Reason.DOUBLE_COMPENSATION:
-                self._take_ok(decision)
+                self._apply_ok(decision)
         elif is_accepted or decision.reason is Reason.STALE_EPOCH:
-            self._take_failed_undo(decision, event.payload if isinstance(event, Compensation) else None)
+            self._apply_undo_failure(decision, event.payload if isinstance(event, Compensation) else None)
 
-    def _take_ok(self, decision: Decision) -> None:
-        closing = closing_of(decision)
-        self.resolved_by = closing.name or None
-        self.note = closing.note or None
-        is_second_opinion = closing.by is Closer.PERSON or self.state is State.KEPT
-        if decision.verdict is not Verdict.REJECT or (is_second_opinion and decision.epoch == decision.live_epoch):
-            self.closed_by = closing.by
-        self.is_finishing = self.is_finishing and closing.by is Closer.FENCE
-        self.is_finished = closing.by is Closer.FENCE
+    def _apply_ok(self, decision: Decision) -> None:
+        resolution = closing_of(decision)
+        self.resolved_by = resolution.name or None
+        self.note = resolution.note or None
+        may_override = resolution.by is Closer.PERSON or self.state is State.KEPT
+        if decision.verdict is not Verdict.REJECT or (may_override and decision.epoch == decision.live_epoch):
+            self.closed_by = resolution.by
+        self.is_finishing = self.is_finishing and resolution.by is Closer.FENCE
+        self.is_finished = resolution.by is Closer.FENCE
         self.kept_answer_seq = finishing.kept_answer_seq(decision)
         is_after_report = self.reported_in_epoch is not None and decision.live_epoch > self.reported_in_epoch
         if decision.verdict is Verdict.SETTLE and is_after_report:
             self.reported_in_epoch = None
 
-    def _take_failed_undo(self, decision: Decision, payload: bytes | None) -> None:
+    def _apply_undo_failure(self, decision: Decision, payload: bytes | None) -> None:
         failure = undo_failure_of(remarks.remark_of(decision.input.event_id), payload)
         self.is_finishing = False
         self.has_undo = failure is not UndoFailure.NO_UNDO
@@ -417,7 +417,7 @@ class CallView:
             self.undo_failure = failure
             self.undo_failures += 1
             self.undo_failed_at_ms = decision.input.timestamp_ms
-            self.undo_error = _error_in(decision) or _refusal_in(payload) or self.undo_error
+            self.undo_error = _describe_error(decision) or _describe_refusal(payload) or self.undo_error
 
     # ---- state transitions -------------------------------------------------------------------------------------------
 
@@ -432,7 +432,7 @@ class CallView:
             return State.RUNNING  # the fence defers the undo during forward recovery
         return state
 
-    def _enter(self, state: State | None, at_ms: int) -> bool:
+    def _transition_to(self, state: State | None, at_ms: int) -> bool:
         if state is None or (state is self.state and self.has_state):
             return False
         if state is State.NEEDS_A_PERSON:
@@ -445,26 +445,26 @@ class CallView:
         return True
 
 
-def _given_up_why(decision: Decision) -> str:
+def _describe_abort(decision: Decision) -> str:
     if decision.cause is not None:
-        return _WHY_OF_CAUSE.get(decision.cause, "unknown")
+        return _ABORT_REASON_BY_CAUSE.get(decision.cause, "unknown")
     return remarks.plain_why(decision.input.event_id) or "unknown"
 
 
-def _error_in(decision: Decision) -> str | None:
+def _describe_error(decision: Decision) -> str | None:
     """Format the error that the sender encoded in the event id."""
-    why, detail = remarks.remark_of(decision.input.event_id)
-    if why == Why.SIZE:
+    reason_code, detail = remarks.remark_of(decision.input.event_id)
+    if reason_code == Why.SIZE:
         return "its answer is too large for the log"
-    if why == Why.NOT_UNDONE:
+    if reason_code == Why.NOT_UNDONE:
         return detail or None
-    kind = why.removeprefix(remarks.ERROR)
-    if why == Why.INNER_NO_UNDO:
+    kind = reason_code.removeprefix(remarks.ERROR)
+    if reason_code == Why.INNER_NO_UNDO:
         kind = Why.REFUSED
     return ": ".join(filter(None, (remarks.bounded(kind), detail))) or None
 
 
-def _refusal_in(payload: bytes | None) -> str | None:
+def _describe_refusal(payload: bytes | None) -> str | None:
     """Explain from a failure's payload why it had no effect."""
     if not payload:
         return None

@@ -144,12 +144,12 @@ class EarlierCallWait:
         may have died.
         """
         call = self._open_calls.calls.get(call_id)
-        if call is None or call.given_up_ms is not None:
+        if call is None or call.aborted_at_ms is not None:
             return True
         run = self._open_calls.runs.get(call_id)
         if run is not None:
             return run.is_aborted
-        if self._call_log.now_ms() >= (call.opened_ms or 0) + call.timeouts_ms[0]:
+        if self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeouts_ms[0]:
             return True
         tool_call = await self._call_log.fetch_tool_call(call_id, call.token.incarnation)
         conversation = self._request.conversation

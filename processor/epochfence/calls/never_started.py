@@ -19,13 +19,13 @@ from epochfence.protocol.conventions.tries import Ending
 
 async def close_if_never_started(call_log: CallLog, call: UnfinishedCall) -> None:
     """Report the open call as not started, if this process can prove it. Raises ClusterError."""
-    if call.tool.idempotent and not call.finishes:
+    if call.tool.idempotent and not call.is_finishing:
         # No proof is possible: version 0.4.0 restarts such tools without the start right and without a record.
         return
     permit = await take_unused_right(call_log.connection, call.call_id, call_log.source, call_log.answer_timeout_ms)
     if permit is None:
         return
-    if call.finishes and not await _block_further_attempts(call_log, call, permit):
+    if call.is_finishing and not await _block_further_attempts(call_log, call, permit):
         return
     await call_log.planner.fail(permit, NOT_STARTED_PAYLOAD)
 
@@ -36,6 +36,6 @@ async def _block_further_attempts(call_log: CallLog, call: UnfinishedCall, permi
     Return False if a caller has already started a retry.
     """
     timeout_ms, _ = call.timeouts_ms
-    ledger = AttemptLedger(call_log, to_call_ref(permit), initial_attempts(call.opened_ms or 0, timeout_ms))
+    ledger = AttemptLedger(call_log, to_call_ref(permit), initial_attempts(call.opened_at_ms or 0, timeout_ms))
     attempts = await ledger.update(partial(rules.mark_refused, attempt_number=1))
     return attempts.begun == 1 and attempts.ending is Ending.ABSENT

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 
-from epochfence.call_view.progress import CallProgress, asks_for_new_undo, ends_call, lacks_epoch
+from epochfence.call_view.progress import CallProgress, ends_call, is_new_undo_request, is_out_of_epochs
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionFacts, facts_of
@@ -79,12 +79,12 @@ class UnfinishedCall(CallProgress):
     @property
     def had_no_effect(self) -> bool:
         """Whether a late failure proves that no attempt had an effect. An idempotent tool may have been restarted."""
-        return self.has_failed_late and (self.finishes or not self.tool.idempotent)
+        return self.has_failed_late and (self.is_finishing or not self.tool.idempotent)
 
     @property
     def awaits_epoch(self) -> bool:
         """Whether recovery must request an extra epoch in which to undo or keep a late result."""
-        return self.needs_epoch and (self.tool.undo is not None or self.finishes)
+        return self.needs_epoch and (self.tool.undo is not None or self.is_finishing)
 
     @property
     def timeouts_ms(self) -> tuple[int, int]:
@@ -130,7 +130,7 @@ class OpenCalls:
     def is_in_flight(self, call_id: str) -> bool:
         """Return whether the call is open in any process and not aborted."""
         call = self.calls.get(call_id)
-        return call is not None and call.given_up_ms is None
+        return call is not None and call.aborted_at_ms is None
 
     def is_tool_running(self, call_id: str) -> bool:
         """Return whether the tool started in this process and its outcome is not yet logged."""
@@ -180,7 +180,7 @@ class OpenCalls:
 
     def _watch_target_if_no_result(self, call: UnfinishedCall) -> None:
         """Watch the target of an undone call whose tool never returned, since its request may still land."""
-        if call.undo_decision is None or call.heard_ms is not None or is_undo(call.call_id):
+        if call.undo_decision is None or call.last_result_at_ms is not None or is_undo(call.call_id):
             return
         dispatch = call.undo_decision.decision.dispatch
         if dispatch is None:
@@ -216,7 +216,7 @@ class OpenCalls:
         call = self.calls.get(decision.call_id)
         if decision.dispatch is not None:
             call = self._apply_dispatch(call, committed, decision.dispatch)
-        elif call is None and lacks_epoch(decision):
+        elif call is None and is_out_of_epochs(decision):
             call = self._reopen(committed)
         if call is None:
             return None
@@ -224,7 +224,7 @@ class OpenCalls:
         if ends_call(decision):
             self.drop(call)
             return None
-        call.take(decision, committed.timestamp_ms)
+        call.apply(decision, committed.timestamp_ms)
         if decision.verdict is Verdict.OPEN:
             self._detect_legacy_replica(call, committed.timestamp_ms)
         return call
@@ -237,7 +237,7 @@ class OpenCalls:
 
     def _detect_legacy_replica(self, call: UnfinishedCall, opened_ms: int) -> None:
         """Treat a non-finishing call of a finishing tool as a sign that an older replica is still running."""
-        if call.tool.finishes and not call.finishes and not is_undo(call.call_id):
+        if call.tool.finishes and not call.is_finishing and not is_undo(call.call_id):
             self.older_replicas.note_call(call.tool.name, opened_ms)
 
     def _reopen(self, committed: CommittedDecision) -> UnfinishedCall | None:
@@ -251,8 +251,10 @@ class OpenCalls:
             return None
         token = FenceToken(decision.incarnation, decision.live_epoch)
         position = committed.partition, committed.offset
-        call = UnfinishedCall(decision.call_id, tool, token, position, tool.timeout_in_log_ms, None, finishes=finishes)
-        call.given_up_ms = committed.timestamp_ms
+        call = UnfinishedCall(
+            decision.call_id, tool, token, position, tool.timeout_in_log_ms, None, is_finishing=finishes
+        )
+        call.aborted_at_ms = committed.timestamp_ms
         call.reopened_by = committed
         self.calls[decision.call_id] = call
         return call
@@ -277,7 +279,7 @@ class OpenCalls:
             self._record_duplicate(call, dispatch.arguments, committed.timestamp_ms)
         else:
             call.undo_decision = committed
-            call.is_undo_refused &= not asks_for_new_undo(committed.decision)
+            call.is_undo_refused &= not is_new_undo_request(committed.decision)
         if not is_tool_dispatch or call_id not in self.followed:
             self.add_target(call_id, compute_target(tool, dispatch.arguments))
         return call

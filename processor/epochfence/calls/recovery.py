@@ -233,13 +233,13 @@ class CallRecovery(RecoveryPolicy):
         await _gather_best_effort([close_if_never_started(self._call_log, call) for call in candidates])
 
     def _may_never_have_started(self, call: UnfinishedCall) -> bool:
-        if call.opening is None or call.given_up_ms is not None or call.runner != self._call_log.source:
+        if call.opening is None or call.aborted_at_ms is not None or call.runner != self._call_log.source:
             return False
         if self.is_local(call.call_id) or not may_have_unused_right(call.opening):
             return False
         timeout_ms, _ = call.timeouts_ms
         # Leave the first half of the timeout for a repeated request to start the tool.
-        return self._call_log.now_ms() >= (call.opened_ms or 0) + timeout_ms // 2
+        return self._call_log.now_ms() >= (call.opened_at_ms or 0) + timeout_ms // 2
 
     async def _fence_overdue_calls(self) -> None:
         if self.compensator.is_caught_up:
@@ -248,7 +248,7 @@ class CallRecovery(RecoveryPolicy):
     def _should_fence(self, call: UnfinishedCall) -> bool:
         if call.needs_epoch:
             return call.awaits_epoch
-        if call.given_up_ms is not None or call.call_id in self._open_calls.followed:
+        if call.aborted_at_ms is not None or call.call_id in self._open_calls.followed:
             return False
         return call.runner in (self._call_log.source, NO_RUNNER) and self._call_log.now_ms() >= max(
             _compute_overdue_at_ms(call), call.next_check_ms
@@ -261,9 +261,9 @@ class CallRecovery(RecoveryPolicy):
             return
         # The ledger response also syncs the log clock, so local clock skew cannot abort another process's call.
         alive_until_ms = await (
-            self._fetch_finishing_deadline_ms(call) if call.finishes else self._fetch_heartbeat_deadline_ms(call)
+            self._fetch_finishing_deadline_ms(call) if call.is_finishing else self._fetch_heartbeat_deadline_ms(call)
         )
-        if call.tool.idempotent and not call.finishes:
+        if call.tool.idempotent and not call.is_finishing:
             alive_until_ms = max(alive_until_ms, await self._fetch_retry_deadline_ms(call))
         call.next_check_ms = alive_until_ms + OVERDUE_GRACE_MS
         if self._should_fence(call) and not call.needs_epoch:
@@ -285,7 +285,7 @@ class CallRecovery(RecoveryPolicy):
             self._open_calls.drop(call)
             return
         token = call.token
-        await self._send_timeout(call, Cause.OPERATOR, Why.LATE_ANSWER.value if call.finishes else "")
+        await self._send_timeout(call, Cause.OPERATOR, Why.LATE_ANSWER.value if call.is_finishing else "")
         if call.token == token:
             call.needs_epoch = False
 
@@ -310,7 +310,7 @@ class CallRecovery(RecoveryPolicy):
         heartbeats = self._call_log.ledger(ledgers.heartbeats(CallRef(call.call_id, call.token.incarnation)))
         head = await heartbeats.fetch_head()
         if head is None:
-            return (call.opened_ms or 0) + max_timeout_ms
+            return (call.opened_at_ms or 0) + max_timeout_ms
         heartbeat = await heartbeats.read_newest_record(head)
         if heartbeat is None:
             return 0
@@ -324,7 +324,7 @@ class CallRecovery(RecoveryPolicy):
     async def _fetch_finishing_deadline_ms(self, call: UnfinishedCall) -> int:
         """Return the time until which a finishing call's caller may still be waiting on an attempt or lookup."""
         timeout_ms, max_timeout_ms = call.timeouts_ms
-        opened_ms = call.opened_ms or 0
+        opened_ms = call.opened_at_ms or 0
         ref = CallRef(call.call_id, call.token.incarnation)
         attempts, entry_count = await AttemptLedger(self._call_log, ref, initial_attempts(opened_ms, timeout_ms)).read()
         # An empty ledger means that the process died during the first attempt.
@@ -347,7 +347,7 @@ class CallRecovery(RecoveryPolicy):
 
     def _remaining_backoff_ms(self, call: UnfinishedCall) -> int:
         delay_ms = retry_delay_ms(call, call.timeout_in_log_ms)
-        return max(0, min(delay_ms, call.failed_ms + delay_ms - self._connection.now_ms()))
+        return max(0, min(delay_ms, call.last_failed_at_ms + delay_ms - self._connection.now_ms()))
 
     def require_due(self, run: CompensationRun) -> UnfinishedCall:
         """Like `require_live_call`, but postpone and raise NoAnswer during a backoff started by any replica."""
@@ -451,4 +451,4 @@ async def _gather_best_effort(coroutines: list[Coroutine[Any, Any, None]]) -> No
 
 
 def _compute_overdue_at_ms(call: UnfinishedCall) -> int:
-    return (call.opened_ms or 0) + (0 if call.runner == NO_RUNNER else call.timeouts_ms[0]) + OVERDUE_GRACE_MS
+    return (call.opened_at_ms or 0) + (0 if call.runner == NO_RUNNER else call.timeouts_ms[0]) + OVERDUE_GRACE_MS

@@ -110,7 +110,7 @@ class Services:
     def get_opened_ms(self, call_id: str) -> int:
         """Return when the call opened, in log time, or the current time if that decision has not been read yet."""
         call = self.open_calls.calls.get(call_id)
-        return self.call_log.now_ms() if call is None or call.opened_ms is None else call.opened_ms
+        return self.call_log.now_ms() if call is None or call.opened_at_ms is None else call.opened_at_ms
 
     def record_heartbeat(self, run: Run) -> None:
         """Notify other replicas that the tool is still running."""

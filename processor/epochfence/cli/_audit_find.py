@@ -13,7 +13,7 @@ from epochfence.audit.archive import Archive, describe_missing_data
 from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
-from epochfence.call_view.states import state_named
+from epochfence.call_view.states import parse_state
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_rejected_successes
 from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
@@ -69,7 +69,7 @@ def find(
 
     Exits with 1 if nothing matches.
     """
-    wanted = OutcomeFilter(tool, None if outcome is None else state_named(outcome), unanswered, finished, unresolved)
+    wanted = OutcomeFilter(tool, None if outcome is None else parse_state(outcome), unanswered, finished, unresolved)
     within = time_range(since, until)
     if text is not None and not text.strip():
         raise UsageError("TEXT is empty")

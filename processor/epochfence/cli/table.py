@@ -10,7 +10,7 @@ import typer
 
 from epochfence.audit.render.decision_sentences import format_alert
 from epochfence.broker import find_log
-from epochfence.call_view.states import state_named
+from epochfence.call_view.states import parse_state
 from epochfence.cli._lines import (
     Lines,
 )
@@ -58,7 +58,7 @@ def table(
     The table lags the decisions by up to two seconds, and closed calls expire after `retention_ms`. Exits with 1 if the
     named call is not in it.
     """
-    wanted = TableFilter(_status_named(status), None if outcome is None else state_named(outcome), unsettled, standing)
+    wanted = TableFilter(_status_named(status), None if outcome is None else parse_state(outcome), unsettled, standing)
     if call_id is not None and wanted != TableFilter():
         raise UsageError("--status, --outcome, --unsettled and --standing choose calls: leave them out if you name one")
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)

@@ -8,7 +8,7 @@ is already fenced.
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from epochfence.call_view.dispatches import ends_dispatch, released_by
+from epochfence.call_view.dispatches import ends_dispatch, get_runnable_dispatch
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Dispatch
@@ -76,7 +76,7 @@ class OpenDispatches:
         opened = self._of_call.get(decision.call_id)
         if opened is not None and ends_dispatch(decision, opened.action, opened.token):
             self._drop(opened)
-        dispatch = released_by(decision)
+        dispatch = get_runnable_dispatch(decision)
         if dispatch is not None and self._wanted(dispatch):
             self._add(committed, dispatch)
 

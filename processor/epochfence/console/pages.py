@@ -17,7 +17,7 @@ from epochfence.audit.search import find_calls
 from epochfence.audit.stories import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, parse_time_ms
 from epochfence.audit.timeline import read_timeline
-from epochfence.call_view.states import state_named
+from epochfence.call_view.states import parse_state
 from epochfence.console.charts import time_charts
 from epochfence.console.first_page import LogFollower
 from epochfence.console.paging import PAGE_SIZE, Page, page_number
@@ -97,7 +97,7 @@ class Pages:
         """Run the same search as `epochfence audit find`."""
         text, outcome, since = (query.get(name, "").strip() for name in ("text", "outcome", "since"))
         tool = query.get("tool", "").strip() or None
-        state = state_named(outcome) if outcome else None
+        state = parse_state(outcome) if outcome else None
         wanted = OutcomeFilter(tool, state, bool(query.get("unanswered")), bool(query.get("finished")))
         within = TimeRange(parse_time_ms(since)) if since else ALL_TIME
         if not text and wanted == OutcomeFilter() and not since:

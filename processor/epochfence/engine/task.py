@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, NamedTuple
 
-from epochfence.call_view.repeated_undos import RepeatedUndos
+from epochfence.call_view.repeated_undos import RepeatedUndoDetector
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.closed_calls_on_disk import ClosedStore
 from epochfence.engine.fused.path import KNOWN_RULES, Answered, FusedPath
@@ -147,7 +147,7 @@ class PartitionTask:
         self._doubts_ended: list[DoubtEnd] = []
         self._rejected: dict[RejectionKind, int] = {}
         self._escalated: list[tuple[str, int]] = []
-        self._undos = RepeatedUndos()
+        self._undos = RepeatedUndoDetector()
         self._repeated_undos = 0
         self.blocked_by: ClusterError | None = None
         """Why the next record cannot be decided yet, or None."""
@@ -230,7 +230,7 @@ class PartitionTask:
         key, value = record.key, record.value
         if self._fused is not None and key is not None and value is not None:
             # The detector of repeated undos needs a Decision object, which only the fold creates.
-            needs_fold = record.input == _COMPENSATIONS and self._undos.may_need(key, value)
+            needs_fold = record.input == _COMPENSATIONS and self._undos.may_be_relevant(key, value)
             body = None if needs_fold else self._fused.decide(record, key, value)
             if body is not None:
                 self._add_input(record)
@@ -261,7 +261,7 @@ class PartitionTask:
             self._doubts_ended.append(doubt_end)
         if decision.verdict is Verdict.ESCALATE:
             self._escalated.append((decision.call_id, decision.live_epoch))
-        if record.input == _COMPENSATIONS and self._undos.take(decision):
+        if record.input == _COMPENSATIONS and self._undos.observe(decision):
             self._repeated_undos += 1
         if decision.call_seq or not is_about_ledger(decision):
             answered = decision.verdict, decision.reason, decision.orphaned_effect

@@ -6,7 +6,7 @@ A successful call is rolled back by a separate *undo call*, so its displayed out
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from epochfence.call_view.states import State, state_of_record, taken_back
+from epochfence.call_view.states import State, state_after_rollback, state_of_record
 from epochfence.clients.reading.epoch_table import CallInTable, TablePartition, read_call, read_table
 from epochfence.protocol.conventions.relations import is_undo, undo_id
 from epochfence.protocol.records import CallRecord
@@ -34,7 +34,7 @@ def outcome_of(record: CallRecord, undos: Undos | None) -> State:
     of_undo = undos.get(undo_id(record.call_id), State.FAILED)
     if of_undo is State.FAILED:
         return own
-    return taken_back(of_undo)
+    return state_after_rollback(of_undo)
 
 
 class TableFilter(NamedTuple):

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from epochfence.call_view import CallView, State, state_after
-from epochfence.call_view.dispatches import ends_dispatch, released_by, waits_for_compensator
+from epochfence.call_view.dispatches import ends_dispatch, get_runnable_dispatch, waits_for_compensator
 from epochfence.protocol.vocabulary import Action, Cause, Orphans, Outcome, Status
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 
@@ -50,7 +50,7 @@ def test_a_compensation_is_open_only_while_its_epoch_has_no_answer(seed):
         for decision in log.decisions:
             if dispatch and ends_dispatch(decision, dispatch.action, (dispatch.incarnation, dispatch.epoch)):
                 dispatch = None
-            dispatch = released_by(decision) or dispatch
+            dispatch = get_runnable_dispatch(decision) or dispatch
         assert (dispatch is not None and dispatch.action is Action.CALL) == (log.record.status is Status.INFLIGHT)
         if CallView.of("7", log.decisions).state is State.BEING_UNDONE:
             assert dispatch.action is Action.COMPENSATE

@@ -121,7 +121,9 @@ def test_the_report_of_a_failed_undo_is_awaited_for_ten_seconds():
     ],
 )
 def test_the_backoff_of_an_undo_is_capped(is_escalated, timeout_ms, failing_ms, delay_ms):
-    call = SimpleNamespace(failures=50, is_escalated=is_escalated, first_failed_ms=200, failed_ms=200 + failing_ms)
+    call = SimpleNamespace(
+        undo_failures=50, is_escalated=is_escalated, first_failed_at_ms=200, last_failed_at_ms=200 + failing_ms
+    )
     assert undo_rules.retry_delay_ms(call, timeout_ms) == delay_ms
 
 

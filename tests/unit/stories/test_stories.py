@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from epochfence.call_view.states import state_named
+from epochfence.call_view.states import parse_state
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import remarks
@@ -248,6 +248,6 @@ def test_every_body_has_a_json_form(body):
 
 
 def test_an_unknown_outcome_names_the_known_ones():
-    assert state_named("Needs-a-person") is State.NEEDS_A_PERSON
+    assert parse_state("Needs-a-person") is State.NEEDS_A_PERSON
     with pytest.raises(UsageError, match="being-undone"):
-        state_named("gone")
+        parse_state("gone")

@@ -14,7 +14,7 @@ import math
 from collections.abc import Coroutine
 from typing import Any
 
-from epochfence.call_view.progress import cancels
+from epochfence.call_view.progress import is_cancellation
 from epochfence.calls.call_log import CallState, is_settled, require_known
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.attempt import FinishingAttempt, report_refusal
@@ -239,7 +239,7 @@ class RetryLoop:
         decision = committed.decision
         if decision.incarnation != self._call.ref.incarnation or decision.is_question:
             return state
-        self._is_cancelled |= cancels(decision)
+        self._is_cancelled |= is_cancellation(decision)
         self._has_result |= decision.dispatch is not None and decision.dispatch.evidence is not None
         return require_known(await self._history.standing(committed))
 

@@ -73,7 +73,7 @@ class Backlog:
         if not is_agent_tool or (is_block and state is not State.NEEDS_A_PERSON):
             return None
         open_call = self._open_calls.calls.get(decision.call_id)
-        return CallView(decision.call_id, is_finishing=open_call is not None and open_call.finishes)
+        return CallView(decision.call_id, is_finishing=open_call is not None and open_call.is_finishing)
 
 
 def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | None:

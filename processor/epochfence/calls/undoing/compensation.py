@@ -227,9 +227,9 @@ class CompensationAttempt:
 
     def _opened_ms(self, call: UnfinishedCall) -> int:
         """Return when the call was opened on the log's clock, or an upper bound if that is unknown."""
-        if call.opened_ms is None or is_undo(self._run.call_id):
+        if call.opened_at_ms is None or is_undo(self._run.call_id):
             return self._target.occurred_ms + HOLD_MAX_MS
-        return call.opened_ms
+        return call.opened_at_ms
 
     # ---- steps 1 to 3: reconcile, close ledgers, roll back nested calls ----------------------------------------------
 
@@ -279,7 +279,7 @@ class CompensationAttempt:
         call = self._services.open_calls.calls.get(self._run.call_id)
         # The first attempt may have removed whatever blocked a nested undo. Further retries would only repeat the
         # alerts.
-        retry_refused = call is None or not call.is_undo_refused or call.failures <= 1
+        retry_refused = call is None or not call.is_undo_refused or call.undo_failures <= 1
         parent = RollbackParent(self._target.ref, self._target.lineage, LINEAGE in self._target.labels)
         nested = await self._services.rollback.roll_back_nested_calls(
             parent, local_call_ids, retry_refused=retry_refused
@@ -320,7 +320,7 @@ class CompensationAttempt:
     def _build_inputs(self, completed_stage: int) -> UndoInputs:
         call = self._recovery.require_live_call(self._run)
         tool = self._tool
-        aborted_ms = call.given_up_ms or 0
+        aborted_ms = call.aborted_at_ms or 0
         timeout_ms, max_timeout_ms = call.timeouts_ms
         deadline_ms = min(self._opened_ms(call) + max_timeout_ms + self._paused_ms, aborted_ms + timeout_ms)
         inputs = UndoInputs(
@@ -330,7 +330,7 @@ class CompensationAttempt:
             settle_ms=tool.settle_ms,
             deadline_ms=deadline_ms,
             linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else 0,
-            tool_ended_ms=call.heard_ms,
+            tool_ended_ms=call.last_result_at_ms,
             has_result=self._effect.answer is not None,
             settles_after_result=tool.settles_after_answer and not is_undo(call.call_id),
             had_no_effect=call.had_no_effect or self._get_local_phase() is RunPhase.NO_EFFECT,

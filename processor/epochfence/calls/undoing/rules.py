@@ -171,8 +171,8 @@ def retry_delay_ms(call: CallProgress, timeout_ms: int) -> int:
     It is also capped by how long the undo has been failing, so it grows no faster when several replicas report the same
     attempt, as older releases do.
     """
-    if not call.failures:
+    if not call.undo_failures:
         return 0
     cap_ms = _RETRY_MAX_MS if call.is_escalated else min(timeout_ms, _RETRY_MAX_MS)
-    failing_ms = max(call.failed_ms - call.first_failed_ms, 0)
-    return backoff(call.failures - 1, _RETRY_INITIAL_MS, min(cap_ms, failing_ms + _RETRY_INITIAL_MS))
+    failing_ms = max(call.last_failed_at_ms - call.first_failed_at_ms, 0)
+    return backoff(call.undo_failures - 1, _RETRY_INITIAL_MS, min(cap_ms, failing_ms + _RETRY_INITIAL_MS))

@@ -96,7 +96,9 @@ class UndoLease:
             state, entry = evaluate_lease(newest, self._run.idempotency_key, stage, self._call_log.now_ms())
             if state is LeaseState.DONE:
                 return
-            if state is LeaseState.TAKEN or is_failure_report_pending(newest, call.try_seq, self._call_log.now_ms()):
+            if state is LeaseState.TAKEN or is_failure_report_pending(
+                newest, call.attempt_seq, self._call_log.now_ms()
+            ):
                 next_poll_ms = self._call_log.now_ms() + next(delays_s) * 1000
                 await self._recovery.wait_for_change(self._run, next_poll_ms, newest.runs_until_ms)
             elif await self._run_stage(call, entry, stage, undo):
@@ -186,10 +188,10 @@ class UndoLease:
 
     async def _run_undo(self, call: UnfinishedCall, entry: UndoLeaseEntry, undo: StageFunction) -> None:
         """Run the undo with a timeout. On failure, release the lease and record whether it may still take effect."""
-        attempt_seq = call.try_seq
+        attempt_seq = call.attempt_seq
         # A hung undo is retried. The timeout doubles after each failure, so that a merely slow undo eventually
         # completes.
-        timeout_ms = max(self._lease_ms, _MIN_UNDO_TIMEOUT_MS) << min(call.failures, 10)
+        timeout_ms = max(self._lease_ms, _MIN_UNDO_TIMEOUT_MS) << min(call.undo_failures, 10)
         try:
             async with timeout(timeout_ms / 1000):
                 await undo(partial(self._final_check, call, entry))

@@ -76,7 +76,7 @@ class OlderReplicas:
         run = self._unfinished.runs.get(call.call_id)
         if run is not None and run.phase is RunPhase.IN_DOUBT and _is_closed_early(call, found.timestamp_ms):
             return self._reopen(call, run)
-        if call.finishes and not call.is_cancelled and self._is_news(found):
+        if call.is_finishing and not call.is_cancelled and self._is_news(found):
             return self._report_undo(call)
         return None
 
@@ -137,7 +137,7 @@ class OlderReplicas:
             has_ending = await read_attempt_outcome(self._calls, ref) is not None
             if has_ending and await has_barred_older_replicas(self._calls, ref):
                 return
-            if self._calls.is_within_retention(call.opened_ms):
+            if self._calls.is_within_retention(call.opened_at_ms):
                 log.error(
                     "an older replica has undone a call that was to be finished",
                     call_id=call.call_id,
@@ -169,5 +169,5 @@ def _must_settle(call: UnfinishedCall) -> bool:
 
 def _settled_ms(call: UnfinishedCall) -> int:
     timeout_ms, longest_ms = call.timeouts_ms
-    deadline_ms = min((call.opened_ms or 0) + longest_ms, (call.given_up_ms or 0) + timeout_ms)
-    return max(deadline_ms, call.heard_ms or 0) + call.tool.settle_ms
+    deadline_ms = min((call.opened_at_ms or 0) + longest_ms, (call.aborted_at_ms or 0) + timeout_ms)
+    return max(deadline_ms, call.last_result_at_ms or 0) + call.tool.settle_ms

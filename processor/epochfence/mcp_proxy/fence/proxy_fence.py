@@ -204,9 +204,14 @@ class ProxyFence(SessionFence):
                 del self._undoer.waiting[call_id]  # an operator has resolved it
         young_ms = self._calls.log.now_ms() - _NOTE_EVERY_S * 1000
         return [
-            Owed(call.call_id, call.tool.name, call.opened_ms or call.given_up_ms or 0, why_it_waits.get(call.call_id))
+            Owed(
+                call.call_id,
+                call.tool.name,
+                call.opened_at_ms or call.aborted_at_ms or 0,
+                why_it_waits.get(call.call_id),
+            )
             for call in self._calls.unfinished.calls.values()
-            if call.given_up_ms is not None or (call.opened_ms or 0) < young_ms
+            if call.aborted_at_ms is not None or (call.opened_at_ms or 0) < young_ms
         ]
 
     def leave(self) -> None:
@@ -235,9 +240,9 @@ class ProxyFence(SessionFence):
         for call_id, undo in self._undoer.waiting.items():
             if call.call_id in (call_id, undo_id(call_id)):
                 return undo.is_for_sign_in
-        if call.given_up_ms is None:
+        if call.aborted_at_ms is None:
             return False
-        return not call.is_escalated or self._calls.log.now_ms() < call.given_up_ms + _KEEP_TRYING_MS
+        return not call.is_escalated or self._calls.log.now_ms() < call.aborted_at_ms + _KEEP_TRYING_MS
 
     async def until_ended(self, session: Session, within_s: float) -> None:
         """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a repeat awaits one."""

@@ -17,14 +17,16 @@ async def end_lost_calls(calls: Calls, deliveries: DeliveryTracker, notes: Relea
 
     Calls with `in_doubt = "finish"` are also added to `deliveries`, so that their clients are notified.
     """
-    lost = {call.call_id: call for call in calls.unfinished if call.runner == calls.log.source and not call.given_up_ms}
+    lost = {
+        call.call_id: call for call in calls.unfinished if call.runner == calls.log.source and not call.aborted_at_ms
+    }
     for call_id in {*lost, *notes.not_over} - calls.unfinished.runs.keys():
         state = await retry(partial(calls.log.fetch_state, call_id))
         # `Permit` means that the log still considers the call to be running.
         if not isinstance(state, Permit):
             continue
         call = lost.get(call_id)
-        if call is not None and call.finishes:
+        if call is not None and call.is_finishing:
             await deliveries.adopt(call_id)
             await release_dead_attempt(calls.log, call.tool, state)
         elif call is not None and call.tool.finishes and call.tool.undo is None:  # 0.4.0 has opened it

@@ -127,11 +127,11 @@ class Undoer:
         earlier = self.waiting.get(effect.call_id)
         call = calls.unfinished.calls[call_id]
         now_ms = calls.log.now_ms()
-        head_start_until_ms = (call.opened_ms or call.given_up_ms or 0) + call.timeout_in_log_ms
+        head_start_until_ms = (call.opened_at_ms or call.aborted_at_ms or 0) + call.timeout_in_log_ms
         if values.get("by") != self._daemon and now_ms < head_start_until_ms:
             return False
         self._require_same_data(server, values)
-        is_overdue = not call.is_escalated and now_ms >= (call.given_up_ms or now_ms) + _TELL_AFTER_MS
+        is_overdue = not call.is_escalated and now_ms >= (call.aborted_at_ms or now_ms) + _TELL_AFTER_MS
         if earlier is not None and asyncio.get_running_loop().time() < earlier.until_s:
             if is_overdue:  # the probe below may pass, because some servers list their tools without a token
                 raise NotCompensated(earlier.why)
