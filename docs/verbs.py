@@ -11,7 +11,7 @@ from typing import Any
 
 from typer.main import get_command
 
-from epochfence.cli.main import GROUPS, VERBS, app
+from epochfence.cli.main import COMMAND_GROUPS, GROUP_BY_COMMAND, app
 
 COMMON = ("config", "bootstrap_servers", "log", "prefix")
 """Options of most verbs. The page has them once, in a table of their own."""
@@ -33,7 +33,7 @@ HELP_ONLY = ("demo", "simulate", "explore")
 
 def commands() -> Iterator[tuple[str, Any]]:
     """Every command that does something, with the words that call it, such as `topics apply`."""
-    for verb in VERBS:
+    for verb in GROUP_BY_COMMAND:
         command = get_command(app).get_command(None, verb)  # type: ignore[attr-defined,arg-type]
         yield from ((f"{verb} {name}", child) for name, child in getattr(command, "commands", {}).items())
         if not hasattr(command, "commands"):
@@ -43,7 +43,7 @@ def commands() -> Iterator[tuple[str, Any]]:
 def verbs() -> str:
     """A section for each command, under the heading of its group."""
     parts = []
-    for group, members in GROUPS.items():
+    for group, members in COMMAND_GROUPS.items():
         parts.append(f"## {group}")
         parts += [section(words, command) for words, command in commands() if words.split()[0] in members]
     return "\n\n".join(parts)

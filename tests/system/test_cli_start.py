@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import typer
 
-from epochfence.cli.main import GROUPS, VERBS, app
+from epochfence.cli.main import COMMAND_GROUPS, GROUP_BY_COMMAND, app
 from epochfence.operations import resolving
 from tests.support.processes.verbs import command_line, environment
 
@@ -74,10 +74,10 @@ def test_the_processor_of_a_file_imports_no_settings_and_no_kafka() -> None:
 def test_the_list_of_subcommands_imports_none_and_has_their_own_summaries() -> None:
     program = "from epochfence.cli.main import app; app(['--help'], standalone_mode=False)"
     modules = said(f"import sys; {program}; print(*sys.modules)").split()
-    assert [verb for verb in VERBS if f"epochfence.cli.{verb}" in modules] == []
+    assert [verb for verb in GROUP_BY_COMMAND if f"epochfence.cli.{verb}" in modules] == []
     commands = typer.main.get_command(app)
-    for verb, group in VERBS.items():
-        assert GROUPS[group][verb] == commands.get_command(None, verb).help.partition("\n\n")[0]
+    for verb, group in GROUP_BY_COMMAND.items():
+        assert COMMAND_GROUPS[group][verb] == commands.get_command(None, verb).help.partition("\n\n")[0]
 
 
 def test_the_garbage_collector_is_on_again_while_a_verb_runs() -> None:
@@ -146,7 +146,7 @@ def test_every_verb_takes_a_settings_file() -> None:
     for _ in range(2):
         verbs = typer.main.get_command(app)
         found = list(leaves(verbs))
-        assert len(found) > len(VERBS)
+        assert len(found) > len(GROUP_BY_COMMAND)
         for command in found:
             assert [parameter.name for parameter in command.params].count("config") == 1, command.name
 

@@ -14,9 +14,9 @@ from epochfence.audit.import_targets import iter_import_warnings
 from epochfence.audit.render.report_sections import format_range_suffix
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_stray_records
-from epochfence.cli._lines import Lines
+from epochfence.cli._lines import LinePrinter
 from epochfence.cli._log_options import Since, Until
-from epochfence.cli._options import BootstrapServers, OnePartition, Prefix
+from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix
 from epochfence.cli._streams import notify
 from epochfence.errors import UsageError
 from epochfence.log.topics import DECISIONS
@@ -31,7 +31,7 @@ def register(audit: typer.Typer) -> None:
 
 def export(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for the files. It must be empty or new.")],
-    partition: OnePartition = None,
+    partition: PartitionOption = None,
     since: Since = None,
     until: Until = None,
     from_offset: Annotated[
@@ -54,57 +54,57 @@ def export(
         raise UsageError("--from-offset and --to-offset need --partition")
     if to_offset is not None and to_offset <= (from_offset or 0):
         raise UsageError(f"the range is empty: it begins at offset {from_offset or 0}, and ends before {to_offset}")
-    times = _log_options.time_range(since, until)
-    asked = RequestedRange(
+    time_window = _log_options.parse_time_range(since, until)
+    requested_range = RequestedRange(
         partition=partition,
-        since_ms=times.since_ms,
-        until_ms=times.until_ms,
+        since_ms=time_window.since_ms,
+        until_ms=time_window.until_ms,
         from_offset=from_offset,
         to_offset=to_offset,
     )
-    archive = _log_options.open_archive(bootstrap_servers, prefix, None)
+    log = _log_options.open_log(bootstrap_servers, prefix, None)
     unknown_schemas: set[str] = set()
-    with _progress() as progress:
-        manifest = export_topics(archive, directory, asked, progress, unknown_schemas.add)
-    lines = Lines()
+    with _show_progress() as progress:
+        manifest = export_topics(log, directory, requested_range, progress, unknown_schemas.add)
+    printer = LinePrinter()
     if not any(file.records for file in manifest.files if file.topic == DECISIONS):
-        lines.text(f"nothing was decided in this range{format_range_suffix(times)}")
-    for line in _summary(directory, manifest):
-        lines.text(line)
-    lines.flush()
-    for advice in iter_import_warnings(directory, manifest, unknown_schemas):
-        notify(advice)
-    warn_of_stray_records(archive)
+        printer.print_text(f"nothing was decided in this range{format_range_suffix(time_window)}")
+    for line in _format_summary(directory, manifest):
+        printer.print_text(line)
+    printer.flush()
+    for warning in iter_import_warnings(directory, manifest, unknown_schemas):
+        notify(warning)
+    warn_of_stray_records(log)
 
 
-def _summary(directory: Path, manifest: Manifest) -> Iterator[str]:
+def _format_summary(directory: Path, manifest: Manifest) -> Iterator[str]:
     """Yield the export's totals, then the head of each partition's hash chain."""
-    records = dict.fromkeys(("decisions", "tool-calls", "timeouts", "results", "compensations"), 0)
+    counts_by_topic = dict.fromkeys(("decisions", "tool-calls", "timeouts", "results", "compensations"), 0)
     for file in manifest.files:
-        if file.topic in records:
-            records[file.topic] += file.records
-    decisions = records.pop("decisions")
-    size = sum(file.size_bytes for file in manifest.files)
+        if file.topic in counts_by_topic:
+            counts_by_topic[file.topic] += file.records
+    decision_count = counts_by_topic.pop("decisions")
+    size_bytes = sum(file.size_bytes for file in manifest.files)
     yield (
-        f"{decisions:,} decisions and {sum(records.values()):,} inputs of {len(manifest.partitions)} partitions, "
-        f"{size:,} bytes in {directory}"
+        f"{decision_count:,} decisions and {sum(counts_by_topic.values()):,} inputs of {len(manifest.partitions)} partitions, "
+        f"{size_bytes:,} bytes in {directory}"
     )
     for partition in manifest.partitions:
-        begins = partition.begins_after
-        ends = partition.ends_at
-        if ends is None:
+        start = partition.begins_after
+        chain_head = partition.ends_at
+        if chain_head is None:
             yield f"partition {partition.number}: no committed decisions to export"
             continue
-        after = ""
-        if begins is not None:
-            after = f"after seq {begins.head.seq} "
-        yield f"chain of partition {partition.number} {after}to seq {ends.seq}"
-        yield f"  decisions {ends.decisions}"
-        yield f"  inputs    {ends.inputs}"
+        start_text = ""
+        if start is not None:
+            start_text = f"after seq {start.head.seq} "
+        yield f"chain of partition {partition.number} {start_text}to seq {chain_head.seq}"
+        yield f"  decisions {chain_head.decisions}"
+        yield f"  inputs    {chain_head.inputs}"
 
 
 @contextmanager
-def _progress() -> Iterator[Callable[[int, str, int], None]]:
+def _show_progress() -> Iterator[Callable[[int, str, int], None]]:
     """Yield a (partition, topic, record count) callback that shows progress only on a terminal."""
     console = Console(stderr=True)
     if not console.is_terminal:

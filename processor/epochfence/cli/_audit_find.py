@@ -16,15 +16,15 @@ from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.call_view.states import parse_state
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_rejected_successes
-from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
+from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, ToolOption
-from epochfence.cli._print_stories import print_stories
+from epochfence.cli._print_stories import print_summaries
 from epochfence.cli._streams import notify
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories import Story
 from epochfence.stories.sentences import counted
 
-_FIND_INSTEAD = ". `epochfence audit find` takes any text, and prints the conversation of each call"
+_FIND_HINT = ". `epochfence audit find` takes any text, and prints the conversation of each call"
 AsJson = Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON, with arguments and answer.")]
 
 
@@ -69,27 +69,29 @@ def find(
 
     Exits with 1 if nothing matches.
     """
-    wanted = OutcomeFilter(tool, None if outcome is None else parse_state(outcome), unanswered, finished, unresolved)
-    within = time_range(since, until)
+    call_filter = OutcomeFilter(
+        tool, None if outcome is None else parse_state(outcome), unanswered, finished, unresolved
+    )
+    time_window = parse_time_range(since, until)
     if text is not None and not text.strip():
         raise UsageError("TEXT is empty")
-    if text is None and wanted == OutcomeFilter() and within == ALL_TIME:
+    if text is None and call_filter == OutcomeFilter() and time_window == ALL_TIME:
         raise UsageError(
             "give a text, or choose calls by --tool, --outcome, --unresolved, --unanswered, --finished, "
             "--since or --until"
         )
-    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    result = search.find_calls(archive, (text or "").strip(), wanted, within, limit=limit, anywhere=anywhere)
-    print_stories(result.summaries, log_options(bootstrap_servers, prefix), as_json=as_json)
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    result = search.find_calls(log, (text or "").strip(), call_filter, time_window, limit=limit, anywhere=anywhere)
+    print_summaries(result.summaries, format_current_options(bootstrap_servers, prefix), as_json=as_json)
     if result.partial_matches:
         notify(
             f"{result.partial_matches:,} more with the text inside a longer word or number: --anywhere includes them"
         )
     if result.total > len(result.summaries):
         notify(f"these are the newest {len(result.summaries):,} of {result.total:,} calls: --limit prints more")
-    call_ids = {story.call_id for story in result.summaries}
-    warn_of_rejected_successes(archive, log_options(bootstrap_servers, prefix), call_ids)
-    _end(archive, within, result.summaries, "no call fits")
+    call_ids = {summary.call_id for summary in result.summaries}
+    warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), call_ids)
+    _report_totals(log, time_window, result.summaries, "no call fits")
 
 
 def conversation(
@@ -107,19 +109,27 @@ def conversation(
 
     Exits with 1 if the conversation has no calls.
     """
-    within = time_range(since, until)
-    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    stories = read_conversation(archive, name, within)
-    print_stories(stories, log_options(bootstrap_servers, prefix), as_json=as_json, conversation=False)
-    warn_of_rejected_successes(archive, log_options(bootstrap_servers, prefix), {story.call_id for story in stories})
-    _end(archive, within, stories, f"there is no call of the conversation {name!r:.300}", _FIND_INSTEAD)
+    time_window = parse_time_range(since, until)
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    summaries = read_conversation(log, name, time_window)
+    print_summaries(
+        summaries, format_current_options(bootstrap_servers, prefix), as_json=as_json, show_conversation=False
+    )
+    warn_of_rejected_successes(
+        log, format_current_options(bootstrap_servers, prefix), {summary.call_id for summary in summaries}
+    )
+    _report_totals(log, time_window, summaries, f"there is no call of the conversation {name!r:.300}", _FIND_HINT)
 
 
-def _end(archive: Archive, within: TimeRange, stories: list[Story], nothing: str, hint: str = "") -> None:
+def _report_totals(
+    log: Archive, time_window: TimeRange, summaries: list[Story], no_match_message: str, hint: str = ""
+) -> None:
     """Warn if part of the log is missing, then count the calls by state. Raises EpochfenceError if there are none."""
-    lacks = describe_missing_data(archive, archive.partitions, within)
-    if lacks:
-        notify(f"only a part of the log was searched: {'; '.join(lacks)}")
-    if not stories:
-        raise EpochfenceError((nothing if within == ALL_TIME else f"{nothing} in this range") + hint)
-    notify(counted(Counter(story.state for story in stories)))
+    missing_data = describe_missing_data(log, log.partitions, time_window)
+    if missing_data:
+        notify(f"only a part of the log was searched: {'; '.join(missing_data)}")
+    if not summaries:
+        raise EpochfenceError(
+            (no_match_message if time_window == ALL_TIME else f"{no_match_message} in this range") + hint
+        )
+    notify(counted(Counter(summary.state for summary in summaries)))

@@ -15,14 +15,14 @@ from epochfence.audit.archive import Archive
 from epochfence.audit.rejected_inputs import fetch_offset_ranges, fetch_strays, format_call_ids, limit_to_newest
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.cli import _log_options
-from epochfence.cli._lines import Lines, to_copy
-from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
+from epochfence.cli._lines import LinePrinter, no_wrap
+from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify
 from epochfence.errors import LogError, UsageError
 from epochfence.wire.jsonl import to_json
 
-_OFFSETS_FOR_A_WARNING = 5_000
+_WARNING_SCAN_OFFSETS = 5_000
 """How many of each partition's newest offsets to scan for a warning."""
 
 
@@ -52,44 +52,46 @@ def rejected(
     """
     if as_json and results:
         raise UsageError("choose one of --json and --results")
-    within = time_range(since, until)
-    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    found = read_rejections(archive, fetch_offset_ranges(archive, within))
-    lines = Lines()
+    time_window = parse_time_range(since, until)
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    rejections = read_rejections(log, fetch_offset_ranges(log, time_window))
+    printer = LinePrinter()
     if results:
-        for success in found.successes:
+        for success in rejections.successes:
             if success.state is EffectState.MAY_EXIST:
-                lines.json(json.dumps({"type": "result", **to_json(success.result)}).encode() + b"\n")
+                printer.print_json(json.dumps({"type": "result", **to_json(success.result)}).encode() + b"\n")
         return
-    warnings = [warning for _, warning in found.format_warnings(log_options(bootstrap_servers, prefix))]
+    warnings = [warning for _, warning in rejections.format_warnings(format_current_options(bootstrap_servers, prefix))]
     if as_json:
-        lines.json(json.dumps(found.to_json()).encode() + b"\n")
+        printer.print_json(json.dumps(rejections.to_json()).encode() + b"\n")
     else:
-        calls = [f"  {each.state:<12}  {format_call_ids([each.result.call_id])}" for each in found.successes]
-        heading = ["The effects of rejected successes:"] if calls else []
-        for line in [*map(str, found.groups.values()), *heading, *calls, *warnings] or ["no input was rejected"]:
-            lines.text(to_copy(line))
-    lines.flush()
+        call_lines = [
+            f"  {success.state:<12}  {format_call_ids([success.result.call_id])}" for success in rejections.successes
+        ]
+        heading = ["The effects of rejected successes:"] if call_lines else []
+        for line in [*map(str, rejections.groups.values()), *heading, *call_lines, *warnings] or [
+            "no input was rejected"
+        ]:
+            printer.print_text(no_wrap(line))
+    printer.flush()
     raise typer.Exit(code=1 if warnings else 0)
 
 
-def warn_of_rejected_successes(archive: Archive, options: str, call_ids: Collection[str] | None = None) -> None:
+def warn_of_rejected_successes(log: Archive, options: str, call_ids: Collection[str] | None = None) -> None:
     """Warn about recently rejected successful results, since the outcomes shown for their calls may be wrong."""
     # The calling subcommand reports a corrupt log or an unsupported rules version itself.
     with suppress(LogError, UsageError):
-        found = read_rejections(
-            archive, limit_to_newest(fetch_offset_ranges(archive), _OFFSETS_FOR_A_WARNING), call_ids
-        )
-        for state, warning in found.format_warnings(options):
+        rejections = read_rejections(log, limit_to_newest(fetch_offset_ranges(log), _WARNING_SCAN_OFFSETS), call_ids)
+        for state, warning in rejections.format_warnings(options):
             if state is EffectState.MAY_EXIST:
                 notify(warning)
 
 
-def warn_of_stray_records(archive: Archive) -> None:
+def warn_of_stray_records(log: Archive) -> None:
     """Warn about records in partitions beyond the log's pinned partition count."""
-    places = ", ".join(f"{stray.topic}[{stray.partition}]" for stray in fetch_strays(archive))
-    if places:
+    topic_partitions = ", ".join(f"{stray.topic}[{stray.partition}]" for stray in fetch_strays(log))
+    if topic_partitions:
         notify(
-            f"the records in {places} are left out, because the log has only {archive.facts.partition_count} "
+            f"the records in {topic_partitions} are left out, because the log has only {log.facts.partition_count} "
             "partitions: `epochfence audit rejected` lists them"
         )

@@ -18,10 +18,10 @@ from epochfence.audit.report import (
 )
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli import _log_options
-from epochfence.cli._lines import Lines, to_copy
-from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
-from epochfence.cli._options import BootstrapServers, NoBodies, OnePartition, Prefix
-from epochfence.cli._print_report import report_parts
+from epochfence.cli._lines import LinePrinter, no_wrap
+from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
+from epochfence.cli._options import BootstrapServers, NoBodies, PartitionOption, Prefix
+from epochfence.cli._print_report import render_report
 from epochfence.cli._streams import notify
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories.commands import shell_word
@@ -37,7 +37,7 @@ def register(audit: typer.Typer) -> None:
 def report(
     since: Since = None,
     until: Until = None,
-    partition: OnePartition = None,
+    partition: PartitionOption = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the whole report as one JSON object.")] = False,
     html_file: Annotated[
         Path | None,
@@ -72,54 +72,65 @@ def report(
         raise UsageError("choose one of --json and --html")
     if timelines is not None and html_file is None:
         raise UsageError("--timelines needs --html")
-    within = time_range(since, until)
-    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
+    time_window = parse_time_range(since, until)
+    source_log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     now_ms = None
     if from_dir is None:
         now_ms = wall_clock_ms()
-    made = make_report(archive, _chosen(archive, partition), within, now_ms=now_ms)
+    incident_report = make_report(source_log, _select_partitions(source_log, partition), time_window, now_ms=now_ms)
     try:
-        add_earlier_escalations(archive, made)
+        add_earlier_escalations(source_log, incident_report)
     except EpochfenceError as error:
         notify(f"calls that were escalated before this range are not counted: {error}")
-    lines = Lines()
-    log = log_options(bootstrap_servers, prefix)
-    rejections = _rejections(archive, made, within)
-    warnings = [warning for _, warning in rejections.format_warnings(log)] + list(map(str, rejections.groups.values()))
+    printer = LinePrinter()
+    live_options = format_current_options(bootstrap_servers, prefix)
+    rejections = _read_sender_faults(source_log, incident_report, time_window)
+    warnings = [warning for _, warning in rejections.format_warnings(live_options)] + list(
+        map(str, rejections.groups.values())
+    )
     if html_file is not None:
-        count = write_pages(archive, made, html_file, timelines, log, bodies=not no_bodies, warnings=warnings)
-        notify(f"wrote {html_file}, and the timelines of {count} calls")
+        timeline_count = write_pages(
+            source_log, incident_report, html_file, timelines, live_options, bodies=not no_bodies, warnings=warnings
+        )
+        notify(f"wrote {html_file}, and the timelines of {timeline_count} calls")
     elif as_json:
-        more = {"rejected_inputs": rejections.to_json()} if rejections.groups else {}
-        lines.json(json.dumps(made.to_json() | more, ensure_ascii=False).encode() + b"\n")
+        extra_fields = {"rejected_inputs": rejections.to_json()} if rejections.groups else {}
+        printer.print_json(json.dumps(incident_report.to_json() | extra_fields, ensure_ascii=False).encode() + b"\n")
     else:
-        source = log if from_dir is None else f"--from {shell_word(str(from_dir))}"
+        source_options = live_options if from_dir is None else f"--from {shell_word(str(from_dir))}"
         for warning in warnings:
-            lines.text(to_copy(warning))
-        for part in report_parts(made, source, log, calls=calls):
+            printer.print_text(no_wrap(warning))
+        for part in render_report(incident_report, source_options, live_options, list_calls=calls):
             if isinstance(part, Table):
-                lines.table(part)
+                printer.print_table(part)
             else:
-                lines.text(part)
+                printer.print_text(part)
 
 
-def _rejections(archive: Archive, made: Report, within: TimeRange) -> Rejections:
+def _read_sender_faults(source_log: Archive, incident_report: Report, time_window: TimeRange) -> Rejections:
     """Read the events rejected because of misconfigured senders.
 
     Decisions are re-read only if the report counted such rejections. Stray records, which are in partitions beyond the
     log's pinned count, are always read.
     """
-    has_faults = any(reason in SENDER_FAULTS for _, reason in made.decided)
-    if not has_faults and not fetch_strays(archive):
+    has_faults = any(reason in SENDER_FAULTS for _, reason in incident_report.decided)
+    if not has_faults and not fetch_strays(source_log):
         return Rejections()
-    skipped = archive.partitions.keys() - set(made.partitions if has_faults else ())
-    ranges = fetch_offset_ranges(archive, within)
-    return read_rejections(archive, {place: bounds for place, bounds in ranges.items() if place[1] not in skipped})
+    skipped_partitions = source_log.partitions.keys() - set(incident_report.partitions if has_faults else ())
+    ranges = fetch_offset_ranges(source_log, time_window)
+    return read_rejections(
+        source_log,
+        {
+            topic_partition: bounds
+            for topic_partition, bounds in ranges.items()
+            if topic_partition[1] not in skipped_partitions
+        },
+    )
 
 
-def _chosen(archive: Archive, partition: int | None) -> list[int]:
+def _select_partitions(source_log: Archive, partition: int | None) -> list[int]:
     if partition is None:
-        return list(archive.partitions)
-    if partition not in archive.partitions:
-        raise UsageError(f"there is no partition {partition}: there are {', '.join(map(str, archive.partitions))}")
+        return list(source_log.partitions)
+    if partition not in source_log.partitions:
+        raise UsageError(f"there is no partition {partition}: there are {', '.join(map(str, source_log.partitions))}")
     return [partition]

@@ -12,10 +12,10 @@ from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.audit.timeline import covers_full_history, read_timeline
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_rejected_successes
-from epochfence.cli._lines import Lines
-from epochfence.cli._log_options import FromDir, Since, Until, log_options, time_range
+from epochfence.cli._lines import LinePrinter
+from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, NoBodies, Prefix
-from epochfence.cli._print_timeline import timeline_lines
+from epochfence.cli._print_timeline import render_timeline
 from epochfence.cli._streams import notify
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.wire.routing import key_of
@@ -55,39 +55,39 @@ def timeline(
     if as_json and no_bodies:
         raise UsageError("--json always has arguments and payloads: leave out --no-bodies")
     key_of(call_id)  # raises UsageError if the id is not UTF-8
-    within = time_range(since, until)
-    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    history = read_timeline(archive, call_id, within)
+    time_window = parse_time_range(since, until)
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    history = read_timeline(log, call_id, time_window)
     if history is None:
-        where = " in this range" if within != ALL_TIME else " in the part of the log that is here"
-        if covers_full_history(archive, call_id, within):
-            where = ""
+        scope_text = " in this range" if time_window != ALL_TIME else " in the part of the log that is here"
+        if covers_full_history(log, call_id, time_window):
+            scope_text = ""
         raise EpochfenceError(
-            f"there is no decision about call {call_id!r}{where}. Only its own partition was read: "
+            f"there is no decision about call {call_id!r}{scope_text}. Only its own partition was read: "
             "`epochfence audit rejected` lists misrouted events. `epochfence audit find` searches by a part of the id"
         )
-    history = history.shown(log_options(bootstrap_servers, prefix), bodies=not no_bodies)
-    lines = Lines()
+    history = history.shown(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
+    printer = LinePrinter()
     if html_file is not None:
-        _write(html_file, page(history))
+        _write_file(html_file, page(history))
         notify(f"wrote {html_file}")
     elif as_json:
-        lines.json(json.dumps(history.to_json(), ensure_ascii=False).encode() + b"\n")
+        printer.print_json(json.dumps(history.to_json(), ensure_ascii=False).encode() + b"\n")
     elif as_mermaid:
-        lines.text(render_mermaid(history).rstrip("\n"))
+        printer.print_text(render_mermaid(history).rstrip("\n"))
     else:
-        for line in timeline_lines(history):
-            lines.text(line)
-    lines.flush()
-    if within.until_ms is None:
-        warn_of_rejected_successes(archive, log_options(bootstrap_servers, prefix), {call_id})
+        for line in render_timeline(history):
+            printer.print_text(line)
+    printer.flush()
+    if time_window.until_ms is None:
+        warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), {call_id})
     if history.broken is not None:
         raise EpochfenceError(
             f"the log lacks decisions about call {call_id!r}: {history.broken}. `epochfence audit verify` shows more"
         )
 
 
-def _write(path: Path, text: str) -> None:
+def _write_file(path: Path, text: str) -> None:
     try:
         path.write_text(text, "utf-8")
     except OSError as error:

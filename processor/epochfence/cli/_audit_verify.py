@@ -18,15 +18,15 @@ from epochfence.audit.verify import prove, verify_in_parallel
 from epochfence.audit.verify_findings import CLAIMS, Finding, FindingKind, Proof
 from epochfence.cli import _log_options
 from epochfence.cli._audit_rejected import warn_of_rejected_successes, warn_of_stray_records
-from epochfence.cli._lines import Lines
+from epochfence.cli._lines import LinePrinter
 from epochfence.cli._log_options import FromDir
-from epochfence.cli._options import BootstrapServers, OnePartition, Prefix
+from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix
 from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.system.gc_tuning import spare_the_collector
 from epochfence.text.printable import printable
 
-_SHOWN_FINDINGS = 20
-_NOTHING = "there is no decision to verify"
+_MAX_SHOWN_FINDINGS = 20
+_NO_DECISIONS_MESSAGE = "there is no decision to verify"
 
 
 def register(audit: typer.Typer) -> None:
@@ -35,7 +35,7 @@ def register(audit: typer.Typer) -> None:
 
 
 def verify(
-    partition: OnePartition = None,
+    partition: PartitionOption = None,
     workers: Annotated[
         int, typer.Option(min=1, max=64, metavar="N", help="Number of processes. They share the partitions.")
     ] = 1,
@@ -56,60 +56,60 @@ def verify(
     - 2: topics are missing, or the log needs a newer version of this program.
     - 4: the log is inconsistent. Standard error names the first place.
     """
-    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
-    if partition is not None and partition not in archive.partitions:
-        there = ", ".join(map(str, archive.partitions))
-        raise UsageError(f"there is no partition {partition} to verify: there are {there}")
-    numbers = list(archive.partitions) if partition is None else [partition]
-    with _progress(len(numbers)) as progress:
-        if workers > 1 and len(numbers) > 1:
-            again = partial(_log_options.open_archive, bootstrap_servers, prefix, from_dir)
-            proof = verify_in_parallel(workers, archive, again, numbers, progress)
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    if partition is not None and partition not in log.partitions:
+        available = ", ".join(map(str, log.partitions))
+        raise UsageError(f"there is no partition {partition} to verify: there are {available}")
+    partitions = list(log.partitions) if partition is None else [partition]
+    with _show_progress(len(partitions)) as progress:
+        if workers > 1 and len(partitions) > 1:
+            reopen_log = partial(_log_options.open_log, bootstrap_servers, prefix, from_dir)
+            proof = verify_in_parallel(workers, log, reopen_log, partitions, progress)
         else:
             spare_the_collector()
-            proof = prove(archive, numbers, at_rest=False, progress=progress)
+            proof = prove(log, partitions, at_rest=False, progress=progress)
     if proof.contradiction is None:
-        warn_of_stray_records(archive)
-        warn_of_rejected_successes(archive, _log_options.log_options(bootstrap_servers, prefix))
-    report(proof, as_json)
+        warn_of_stray_records(log)
+        warn_of_rejected_successes(log, _log_options.format_current_options(bootstrap_servers, prefix))
+    report_proof(proof, as_json)
 
 
-def report(proof: Proof, as_json: bool) -> None:
+def report_proof(proof: Proof, as_json: bool) -> None:
     """Print the result. Raises LogError for a contradiction, and EpochfenceError for client faults or gaps."""
-    lines = Lines()
+    printer = LinePrinter()
     if as_json:
-        lines.json(json.dumps(proof.to_json(), ensure_ascii=False).encode() + b"\n")
+        printer.print_json(json.dumps(proof.to_json(), ensure_ascii=False).encode() + b"\n")
     else:
-        for line in summary(proof):
-            lines.text(printable(line))
-    lines.flush()
+        for line in format_proof(proof):
+            printer.print_text(printable(line))
+    printer.flush()
     contradiction = proof.contradiction
     if contradiction is not None:
-        raise LogError(_first(contradiction))
+        raise LogError(_describe_contradiction(contradiction))
     if proof.findings:
-        early = proof.findings_by_kind[FindingKind.ANSWERED_EARLY]
-        undos = proof.findings_by_kind.total() - early
-        counted = (
-            (early, "accepted answers were sent before the decision that released them was committed"),
-            (undos, "calls were taken back too early or twice"),
+        early_results = proof.findings_by_kind[FindingKind.ANSWERED_EARLY]
+        faulty_undos = proof.findings_by_kind.total() - early_results
+        fault_counts = (
+            (early_results, "accepted answers were sent before the decision that released them was committed"),
+            (faulty_undos, "calls were taken back too early or twice"),
         )
-        faults = [f"{count} {what}" for count, what in counted if count]
+        faults = [f"{count} {description}" for count, description in fault_counts if count]
         raise EpochfenceError(
             f"the log does not contradict itself, but {', and '.join(faults)}. First place: {proof.findings[0]}"
         )
     if not proof.complete:
-        verdict = "nothing is wrong" if proof.counts["decisions"] else _NOTHING
+        verdict = "nothing is wrong" if proof.counts["decisions"] else _NO_DECISIONS_MESSAGE
         raise EpochfenceError(f"{verdict}, but a part could not be verified: {'; '.join(proof.unverified)}")
 
 
-def _first(finding: Finding) -> str:
-    values = ""
+def _describe_contradiction(finding: Finding) -> str:
+    mismatch = ""
     if finding.field is not None:
-        values = f". {finding.field}: logged {finding.logged}, computed {finding.computed}"
-    return f"the log contradicts itself. First place: {finding}{values}"
+        mismatch = f". {finding.field}: logged {finding.logged}, computed {finding.computed}"
+    return f"the log contradicts itself. First place: {finding}{mismatch}"
 
 
-def summary(proof: Proof) -> Iterator[str]:
+def format_proof(proof: Proof) -> Iterator[str]:
     counts = proof.counts
     yield (
         f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "
@@ -120,22 +120,22 @@ def summary(proof: Proof) -> Iterator[str]:
         f"not in the order of the broker's clock {proof.departures:,} decisions, by up to "
         f"{proof.largest_departure_ms:,} ms; not decided yet {proof.undecided:,} inputs"
     )
-    for stated in proof.parameter_changes[:_SHOWN_FINDINGS]:
+    for change in proof.parameter_changes[:_MAX_SHOWN_FINDINGS]:
         yield (
-            f"parameters after seq {stated.seq} of partition {stated.partition}: retention_ms {stated.retention_ms:,}, "
-            f"max_body_bytes {stated.max_body_bytes:,}"
+            f"parameters after seq {change.seq} of partition {change.partition}: retention_ms {change.retention_ms:,}, "
+            f"max_body_bytes {change.max_body_bytes:,}"
         )
     for claim in CLAIMS:
         yield f"  {proof.verdict_on(claim):<4} {claim.text}"
-    for void in proof.void[:_SHOWN_FINDINGS]:
+    for void in proof.void[:_MAX_SHOWN_FINDINGS]:
         yield f"VOID {void}"
-    for sentence in proof.unverified:
-        yield f"NOT VERIFIED {sentence}"
-    for finding in proof.findings[:_SHOWN_FINDINGS]:
+    for reason in proof.unverified:
+        yield f"NOT VERIFIED {reason}"
+    for finding in proof.findings[:_MAX_SHOWN_FINDINGS]:
         yield f"WRONG {finding}"
-    more = proof.findings_by_kind.total() - _SHOWN_FINDINGS
-    if more > 0:
-        yield f"WRONG {more:,} more; --json has the first {len(proof.findings):,}"
+    omitted = proof.findings_by_kind.total() - _MAX_SHOWN_FINDINGS
+    if omitted > 0:
+        yield f"WRONG {omitted:,} more; --json has the first {len(proof.findings):,}"
     for head in proof.heads:
         yield f"chain of partition {head.partition} at seq {head.seq}"
         yield f"  decisions {head.decisions}"
@@ -144,12 +144,12 @@ def summary(proof: Proof) -> Iterator[str]:
         yield "nothing is decided yet"
     elif proof.holds:
         if not counts["decisions"]:
-            yield _NOTHING
+            yield _NO_DECISIONS_MESSAGE
         yield "VERIFIED" if proof.complete else "VERIFIED IN PART"
 
 
 @contextmanager
-def _progress(partitions: int) -> Iterator[Callable[[int, int, int], None]]:
+def _show_progress(partition_count: int) -> Iterator[Callable[[int, int, int], None]]:
     """Yield a (partition, done, total) callback that draws a progress bar only on a terminal."""
     console = Console(stderr=True)
     if not console.is_terminal:
@@ -159,7 +159,7 @@ def _progress(partitions: int) -> Iterator[Callable[[int, int, int], None]]:
     with Progress(*columns, console=console, transient=True) as bar:
         task = bar.add_task("", total=None, number=0)
 
-        def show(partition: int, done: int, total: int) -> None:
-            bar.update(task, completed=done, total=max(total, 1), number=f"{partition} (of {partitions})")
+        def update(partition: int, done: int, total: int) -> None:
+            bar.update(task, completed=done, total=max(total, 1), number=f"{partition} (of {partition_count})")
 
-        yield show
+        yield update

@@ -28,7 +28,7 @@ from epochfence.audit.what_if import (
     what_if,
 )
 from epochfence.cli import _log_options
-from epochfence.cli._lines import Lines, cropped, moment, room
+from epochfence.cli._lines import LinePrinter, format_utc_time, get_output_width, truncate
 from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.errors import EpochfenceError, UsageError
@@ -39,21 +39,21 @@ from epochfence.wire.routing import key_of
 
 def register(audit: typer.Typer) -> None:
     """Add the subcommand to `audit`."""
-    audit.command("what-if", epilog="Example: epochfence audit what-if --without results:0:17")(what_if_verb)
+    audit.command("what-if", epilog="Example: epochfence audit what-if --without results:0:17")(what_if_command)
 
 
 Symbol = TypeVar("Symbol", Policy, Orphans)
-Without = Annotated[
+WithoutOption = Annotated[
     list[str] | None,
     typer.Option(metavar="TOPIC:PARTITION:OFFSET", help="Leave this event out. Repeatable."),
 ]
-Moved = Annotated[
+MoveOption = Annotated[
     str | None,
     typer.Option(metavar="POSITION=before:POSITION", help="Decide the first event right before the second."),
 ]
 
 
-def what_if_verb(
+def what_if_command(
     last_writer: Annotated[
         bool, typer.Option("--last-writer", help="Decide without epochs: the last writer wins.")
     ] = False,
@@ -65,8 +65,8 @@ def what_if_verb(
     ] = None,
     max_epochs: Annotated[int | None, typer.Option(metavar="N", help="Give every call this `max_epochs`.")] = None,
     retention_ms: Annotated[int | None, typer.Option(metavar="MS", help="Decide with this `retention_ms`.")] = None,
-    without: Without = None,
-    move: Moved = None,
+    without: WithoutOption = None,
+    move: MoveOption = None,
     call: Annotated[str | None, typer.Option(metavar="CALL_ID", help="Change and compare this call only.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
     from_dir: FromDir = None,
@@ -85,98 +85,98 @@ def what_if_verb(
     - 2: no change or several changes were given, or the log has no decision about the event that you name.
     - 4: the log is inconsistent: see `audit verify`.
     """
-    options = (policy, orphans, max_epochs, retention_ms, without or None, move)
-    if last_writer + sum(option is not None for option in options) != 1:
+    changes = (policy, orphans, max_epochs, retention_ms, without or None, move)
+    if last_writer + sum(option is not None for option in changes) != 1:
         raise UsageError(
             "choose one change: --last-writer, --policy, --orphans, --max-epochs, --retention-ms, --without or --move"
         )
     if call is not None:
         key_of(call)  # raises UsageError if the id is not UTF-8
-    symbols = (_symbol(Policy, "--policy", policy), _symbol(Orphans, "--orphans", orphans))
-    archive = _log_options.open_archive(bootstrap_servers, prefix, from_dir)
+    enum_overrides = (_parse_enum_option(Policy, "--policy", policy), _parse_enum_option(Orphans, "--orphans", orphans))
+    log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     result: WhatIf | LastWriterWins
     if last_writer:
-        result = last_writer_wins(archive, call_id=call)
+        result = last_writer_wins(log, call_id=call)
     else:
-        positions = tuple(parse_position(text, archive) for text in without or ())
-        moved = None
+        omitted_positions = tuple(parse_position(text, log) for text in without or ())
+        parsed_move = None
         if move is not None:
-            moved = parse_move(move, archive)
-        result = what_if(archive, Change(*symbols, max_epochs, retention_ms, positions, moved, call))
+            parsed_move = parse_move(move, log)
+        result = what_if(log, Change(*enum_overrides, max_epochs, retention_ms, omitted_positions, parsed_move, call))
     if call is not None and not result.decisions:
         raise EpochfenceError(f"there is no decision about call {call!r} that can be made again")
-    _show(result, as_json)
+    _print_result(result, as_json)
 
 
-def _show(result: WhatIf | LastWriterWins, as_json: bool) -> None:
-    lines = Lines()
+def _print_result(result: WhatIf | LastWriterWins, as_json: bool) -> None:
+    printer = LinePrinter()
     if as_json:
-        lines.json(json.dumps(result.to_json(), ensure_ascii=False).encode() + b"\n")
+        printer.print_json(json.dumps(result.to_json(), ensure_ascii=False).encode() + b"\n")
         return
-    parts = last_writer_parts(result) if isinstance(result, LastWriterWins) else what_if_parts(result)
+    parts = render_last_writer(result) if isinstance(result, LastWriterWins) else render_what_if(result)
     for part in parts:
         if isinstance(part, str):
-            lines.text(part)
+            printer.print_text(part)
         else:
-            lines.table(part)
+            printer.print_table(part)
 
 
-def _symbol(kind: type[Symbol], option: str, text: str | None) -> Symbol | None:
-    allowed = [symbol for symbol in kind if symbol != "UNRECOGNIZED"]
+def _parse_enum_option(enum_type: type[Symbol], option: str, text: str | None) -> Symbol | None:
+    allowed = [member for member in enum_type if member != "UNRECOGNIZED"]
     if text is None:
         return None
     if text.upper() not in allowed:
         raise UsageError(f"{option} is {' or '.join(allowed)}, not {text!r}")
-    return kind(text.upper())
+    return enum_type(text.upper())
 
 
 # ---- output -----------------------------------------------------------------------------------------------------
 
 
-_SHOWN_CALLS = 20
-_ID_CELLS = 40
+_MAX_SHOWN_CALLS = 20
+_ID_WIDTH = 40
 
 
-def what_if_parts(result: WhatIf) -> Iterator[Table | str]:
+def render_what_if(result: WhatIf) -> Iterator[Table | str]:
     """Yield the totals, each call's differences, and a caveat on what a replay cannot show."""
-    yield from _wrapped(f"{result.prefix}*: what if {result.change.words()}?")
-    left_out = ""
+    yield from _wrap_text(f"{result.prefix}*: what if {result.change.words()}?")
+    skipped_text = ""
     if result.not_folded:
-        left_out = f"; {result.not_folded:,} calls could not be decided again"
-    other_ends = sum(call.ends_otherwise for call in result.differing)
-    yield from _wrapped(
+        skipped_text = f"; {result.not_folded:,} calls could not be decided again"
+    changed_outcomes = sum(call.ends_otherwise for call in result.differing)
+    yield from _wrap_text(
         f"{result.differing_decisions:,} of {result.decisions:,} decisions differ, in {len(result.differing):,} of "
-        f"{result.calls:,} calls; {other_ends:,} calls have another "
-        f"end{left_out}"
+        f"{result.calls:,} calls; {changed_outcomes:,} calls have another "
+        f"end{skipped_text}"
     )
-    yield from _in_part(result.lacks)
+    yield from _format_missing_data(result.lacks)
     yield ""
-    yield _totals(result)
-    for call in result.differing[:_SHOWN_CALLS]:
+    yield _build_totals_table(result)
+    for call in result.differing[:_MAX_SHOWN_CALLS]:
         yield ""
-        yield from _call(call)
-    yield from _more(len(result.differing))
+        yield from _format_call_diff(call)
+    yield from _format_omitted_calls(len(result.differing))
     yield ""
-    yield from _wrapped(CAVEAT)
+    yield from _wrap_text(CAVEAT)
 
 
-def last_writer_parts(result: LastWriterWins) -> Iterator[Table | str]:
-    yield from _wrapped(f"{result.prefix}*: what if the last writer wins?")
-    yield from _wrapped(
+def render_last_writer(result: LastWriterWins) -> Iterator[Table | str]:
+    yield from _wrap_text(f"{result.prefix}*: what if the last writer wins?")
+    yield from _wrap_text(
         f"{result.decisions:,} decisions of {result.calls:,} calls; ghost writes: {result.ghost_writes:,} "
         f"(rejected here: {result.rejected:,}, accepted here in a live epoch: {result.accepted:,}); "
         f"calls with another end than here: {sum(call.ends_otherwise for call in result.differing):,}"
     )
-    yield from _in_part(result.lacks)
-    for call in result.differing[:_SHOWN_CALLS]:
+    yield from _format_missing_data(result.lacks)
+    for call in result.differing[:_MAX_SHOWN_CALLS]:
         yield ""
-        yield from _last_writer_call(call)
-    yield from _more(len(result.differing))
+        yield from _format_ghost_writes(call)
+    yield from _format_omitted_calls(len(result.differing))
     yield ""
-    yield from _wrapped(CAVEAT)
+    yield from _wrap_text(CAVEAT)
 
 
-def _totals(result: WhatIf) -> Table:
+def _build_totals_table(result: WhatIf) -> Table:
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
     table.add_column("")
     for name in ("LOGGED", "WHAT IF", "CHANGE"):
@@ -188,76 +188,78 @@ def _totals(result: WhatIf) -> Table:
     return table
 
 
-def _call(call: CallDifference) -> Iterator[str]:
-    yield f"call {cropped(call.call_id, _ID_CELLS)}, partition {call.partition}, differs in {call.count:,}:"
-    for differing in call.differing:
-        yield from _differing(differing)
+def _format_call_diff(call: CallDifference) -> Iterator[str]:
+    yield f"call {truncate(call.call_id, _ID_WIDTH)}, partition {call.partition}, differs in {call.count:,}:"
+    for difference in call.differing:
+        yield from _format_decision_diff(difference)
     if call.count > len(call.differing):
         yield f"  and {call.count - len(call.differing):,} more"
     if call.ends_otherwise:
         yield "  ends"
-        yield from _labelled("logged", _end(call.logged_end))
-        yield from _labelled("what if", _end(call.computed_end))
+        yield from _wrap_with_label("logged", _format_final_state(call.logged_end))
+        yield from _wrap_with_label("what if", _format_final_state(call.computed_end))
 
 
-def _differing(differing: Differing) -> Iterator[str]:
-    said = " ".join(str(word) for word in (differing.event, differing.said) if word is not None)
+def _format_decision_diff(difference: Differing) -> Iterator[str]:
+    event_text = " ".join(str(word) for word in (difference.event, difference.said) if word is not None)
     epoch = ""
-    if differing.epoch is not None:
-        epoch = f" of epoch {differing.epoch}"
-    yield f"  seq {differing.seq}  {said}{epoch}  ({cropped(str(differing.position), _ID_CELLS)})"
-    yield from _labelled("logged", _judgement(differing.logged))
-    yield from _labelled("what if", "not decided" if differing.computed is None else _judgement(differing.computed))
+    if difference.epoch is not None:
+        epoch = f" of epoch {difference.epoch}"
+    yield f"  seq {difference.seq}  {event_text}{epoch}  ({truncate(str(difference.position), _ID_WIDTH)})"
+    yield from _wrap_with_label("logged", _format_judgement(difference.logged))
+    yield from _wrap_with_label(
+        "what if", "not decided" if difference.computed is None else _format_judgement(difference.computed)
+    )
 
 
-def _judgement(judgement: Judgement) -> str:
-    told = [format_verdict(judgement.verdict, judgement.reason)]
+def _format_judgement(judgement: Judgement) -> str:
+    parts = [format_verdict(judgement.verdict, judgement.reason)]
     if judgement.status is not None:
-        told.append(f"{judgement.status} in epoch {judgement.live_epoch}")
+        parts.append(f"{judgement.status} in epoch {judgement.live_epoch}")
     if judgement.dispatched is not None:
-        told.append(f"releases {judgement.dispatched} of epoch {judgement.dispatched_epoch}")
+        parts.append(f"releases {judgement.dispatched} of epoch {judgement.dispatched_epoch}")
     if judgement.orphaned_effect:
-        told.append("orphaned effect")
+        parts.append("orphaned effect")
     if judgement.unsettled:
-        told.append("unsettled")
-    return ", ".join(told)
+        parts.append("unsettled")
+    return ", ".join(parts)
 
 
-def _end(end: LoggedEnd | None) -> str:
-    if end is None:
+def _format_final_state(state: LoggedEnd | None) -> str:
+    if state is None:
         return "no record"
     committed = ""
-    if end.committed_epoch is not None:
-        committed = f", by the {end.committed_by} of epoch {end.committed_epoch}, {end.committed_outcome}"
-    return f"{end.status} in epoch {end.live_epoch}{committed}{', unsettled' if end.unsettled else ''}"
+    if state.committed_epoch is not None:
+        committed = f", by the {state.committed_by} of epoch {state.committed_epoch}, {state.committed_outcome}"
+    return f"{state.status} in epoch {state.live_epoch}{committed}{', unsettled' if state.unsettled else ''}"
 
 
-def _last_writer_call(call: LastWriterCall) -> Iterator[str]:
-    yield f"call {cropped(call.call_id, _ID_CELLS)}, partition {call.partition}, ghost writes: {call.count:,}"
+def _format_ghost_writes(call: LastWriterCall) -> Iterator[str]:
+    yield f"call {truncate(call.call_id, _ID_WIDTH)}, partition {call.partition}, ghost writes: {call.count:,}"
     for ghost in call.ghosts:
-        decided = format_verdict(ghost.verdict, ghost.reason)
-        position = cropped(str(ghost.position), _ID_CELLS)
-        yield f"  seq {ghost.seq}  {position}  here {decided} at {moment(ghost.timestamp_ms)}"
+        verdict = format_verdict(ghost.verdict, ghost.reason)
+        position = truncate(str(ghost.position), _ID_WIDTH)
+        yield f"  seq {ghost.seq}  {position}  here {verdict} at {format_utc_time(ghost.timestamp_ms)}"
     if call.count > len(call.ghosts):
         yield f"  and {call.count - len(call.ghosts):,} more"
     if call.ends_otherwise:
         yield f"  ends as {call.naive_end}; here as {call.committed_end}"
 
 
-def _in_part(lacks: list[str]) -> Iterator[str]:
-    if lacks:
-        yield from _wrapped(f"in part: {'; '.join(lacks)}")
+def _format_missing_data(missing_data: list[str]) -> Iterator[str]:
+    if missing_data:
+        yield from _wrap_text(f"in part: {'; '.join(missing_data)}")
 
 
-def _more(count: int) -> Iterator[str]:
-    if count > _SHOWN_CALLS:
+def _format_omitted_calls(total: int) -> Iterator[str]:
+    if total > _MAX_SHOWN_CALLS:
         yield ""
-        yield f"and {count - _SHOWN_CALLS:,} more calls; --json has all"
+        yield f"and {total - _MAX_SHOWN_CALLS:,} more calls; --json has all"
 
 
-def _wrapped(text: str) -> list[str]:
-    return wrap(printable(text), room())
+def _wrap_text(text: str) -> list[str]:
+    return wrap(printable(text), get_output_width())
 
 
-def _labelled(label: str, text: str) -> list[str]:
-    return wrap(text, room(), initial_indent=f"       {label:<9}", subsequent_indent=" " * 16)
+def _wrap_with_label(label: str, text: str) -> list[str]:
+    return wrap(text, get_output_width(), initial_indent=f"       {label:<9}", subsequent_indent=" " * 16)

@@ -28,7 +28,7 @@ from epochfence.settings import load_settings
 from epochfence.stories.sentences import is_named, shell_word
 from epochfence.text.input import CONFIG_VARIABLE, at_home
 
-_VARIABLES_OF_THE_PLACE = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
+_LOG_LOCATION_VARIABLES = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
 
 FromDir = Annotated[
     Path | None,
@@ -47,12 +47,12 @@ Since = Annotated[
 Until = Annotated[str | None, typer.Option(metavar="TIME", help="End of the range, in the same forms.")]
 
 
-def time_range(since: str | None, until: str | None) -> TimeRange:
+def parse_time_range(since: str | None, until: str | None) -> TimeRange:
     """Parse --since and --until. Raises UsageError if the range is invalid."""
-    return TimeRange(_time_ms("--since", since), _time_ms("--until", until)).checked()
+    return TimeRange(_parse_time_option("--since", since), _parse_time_option("--until", until)).checked()
 
 
-def _time_ms(option: str, text: str | None) -> int | None:
+def _parse_time_option(option: str, text: str | None) -> int | None:
     try:
         if text is None:
             return None
@@ -61,7 +61,7 @@ def _time_ms(option: str, text: str | None) -> int | None:
         raise UsageError(f"{option}: {error}") from None
 
 
-def log_options(bootstrap_servers: str | None, prefix: str | None) -> str:
+def format_current_options(bootstrap_servers: str | None, prefix: str | None) -> str:
     """Return this invocation's log options, so that a suggested command uses the same log.
 
     --config and --log are read from the environment, where `cli.main` puts them.
@@ -78,42 +78,42 @@ def log_options(bootstrap_servers: str | None, prefix: str | None) -> str:
     return " ".join(f"{name} {shell_word(value)}" for name, value in options.items() if value is not None)
 
 
-def log_options_for_any_folder(bootstrap_servers: str | None, prefix: str | None) -> str:
+def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -> str:
     """Return options that select this log from any shell and directory, such as for a command in an alert."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    config = at_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
+    config_path = at_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
     address = find_log(settings)
-    place = options_of(settings, address)
-    if not config.is_file():
-        return place
-    is_overruled = bootstrap_servers or prefix or any(map(os.environ.get, _VARIABLES_OF_THE_PLACE))
+    location_options = options_of(settings, address)
+    if not config_path.is_file():
+        return location_options
+    is_overridden = bootstrap_servers or prefix or any(map(os.environ.get, _LOG_LOCATION_VARIABLES))
     # The config may give a file log as a path relative to the working directory.
-    needs_place = is_overruled or is_file(address)
-    config_option = f"--config {shell_word(str(config.absolute()))}"
-    if needs_place:
-        return f"{config_option} {place}"
+    needs_location = is_overridden or is_file(address)
+    config_option = f"--config {shell_word(str(config_path.absolute()))}"
+    if needs_location:
+        return f"{config_option} {location_options}"
     return config_option
 
 
-def require_tool(name: str, seen: Collection[str], bootstrap_servers: str | None, prefix: str | None) -> None:
+def require_tool(name: str, known_tools: Collection[str], bootstrap_servers: str | None, prefix: str | None) -> None:
     """Raise UsageError with close matches unless the tool is in `known_tools` or appears in the log."""
-    if any(is_named(tool, name) for tool in seen):
+    if any(is_named(tool, name) for tool in known_tools):
         return
     with suppress(AccessError):
-        seen = {*seen, *read_tool_names(open_cluster(bootstrap_servers, prefix))}
-    require_known_tool(name, seen)
+        known_tools = {*known_tools, *read_tool_names(open_live_log(bootstrap_servers, prefix))}
+    require_known_tool(name, known_tools)
 
 
-def open_archive(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> Archive:
+def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> Archive:
     """Open the export in `from_dir` if given, otherwise the live log."""
     if from_dir is not None:
         if bootstrap_servers is not None or prefix is not None:
             raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
         return open_export(from_dir)
-    return open_cluster(bootstrap_servers, prefix)
+    return open_live_log(bootstrap_servers, prefix)
 
 
-def open_cluster(bootstrap_servers: str | None, prefix: str | None) -> Archive:
+def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> Archive:
     """Open the configured Kafka or file log, including any archived records."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
@@ -125,15 +125,19 @@ def open_cluster(bootstrap_servers: str | None, prefix: str | None) -> Archive:
     return attach_archive(open_source_log(settings, address))
 
 
-def without_undo(records: Iterable[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
+def fetch_tools_without_undo(
+    records: Iterable[CallRecord], bootstrap_servers: str | None, prefix: str | None
+) -> set[str]:
     """Return the tools of these calls that have no undo, or an empty set if the log is unreadable."""
     calls = [(record.tool, record.call_id, record.opened_at_ms) for record in records]
-    return without_undo_at(calls, bootstrap_servers, prefix)
+    return fetch_tools_without_undo_for_calls(calls, bootstrap_servers, prefix)
 
 
-def without_undo_at(calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None) -> set[str]:
+def fetch_tools_without_undo_for_calls(
+    calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None
+) -> set[str]:
     """Like `fetch_tools_without_undo`, for (tool, call_id, any timestamp in the call's lifetime) tuples."""
     try:
-        return find_tools_without_undo(open_cluster(bootstrap_servers, prefix), calls)
+        return find_tools_without_undo(open_live_log(bootstrap_servers, prefix), calls)
     except EpochfenceError:
         return set()

@@ -42,4 +42,4 @@ OutcomeOption = Annotated[
     ),
 ]
 NoBodies = Annotated[bool, typer.Option("--no-bodies", help="Redact arguments and results, for sharing.")]
-OnePartition = Annotated[int | None, typer.Option(min=0, metavar="N", help="Read only this partition.")]
+PartitionOption = Annotated[int | None, typer.Option(min=0, metavar="N", help="Read only this partition.")]

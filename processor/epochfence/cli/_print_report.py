@@ -16,145 +16,151 @@ from epochfence.audit.render.report_sections import ReportSections, build_report
 from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import Buckets, Report
 from epochfence.audit.time_ranges import format_duration
-from epochfence.cli._lines import LINE_CELLS, STATE_STYLES, cropped, moment, room, to_copy
+from epochfence.cli._lines import MAX_LINE_WIDTH, STATE_STYLES, format_utc_time, get_output_width, no_wrap, truncate
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
 from epochfence.stories.commands import command
 from epochfence.text.printable import printable
 
-_CALLS = 10
-_TOOLS = 3
-_GROUPS = 20
-_TOOL_CELLS = 16
-_BESIDE_A_SPARKLINE = 30
-_STEPS = " ▁▂▃▄▅▆▇█"
-_NAME_OF_CALL = (Column("call", CellKind.TEXT), Column("tool", CellKind.TEXT), Column("p"))
+_MAX_CALLS = 10
+_MAX_TOOL_WARNINGS = 3
+_MAX_ROWS = 20
+_TOOL_WIDTH = 16
+_SPARKLINE_LABELS_WIDTH = 30
+_SPARKLINE_BARS = " ▁▂▃▄▅▆▇█"
+_CALL_COLUMNS = (Column("call", CellKind.TEXT), Column("tool", CellKind.TEXT), Column("p"))
 
-Part = Table | Text | str
+ReportPart = Table | Text | str
 
 
-def report_parts(report: Report, source: str = "", log: str = "", *, calls: bool = False) -> Iterator[Part]:
+def render_report(
+    report: Report, source_options: str = "", live_options: str = "", *, list_calls: bool = False
+) -> Iterator[ReportPart]:
     """Yield the report's tables and lines in print order, with untrusted text escaped.
 
     Suggested `audit` commands get `source_options`, which may select an export. Suggested `resolve` commands get
     `live_options`. `list_calls` adds the tables of individual calls.
     """
-    sections = build_report_sections(report, _CALLS, log)
-    yield from _may_stand(sections)
-    yield from wrap(printable(f"{report.log_name}: {sections.range}"), room())
+    sections = build_report_sections(report, _MAX_CALLS, live_options)
+    yield from _render_unresolved_effects(sections)
+    yield from wrap(printable(f"{report.log_name}: {sections.range}"), get_output_width())
     if not report.decisions:
         return
-    yield from ("", _outcomes(report.outcomes), "")
-    yield from _groups(report.groups, source)
-    for warning in sections.not_final[:_TOOLS]:
-        yield from (*wrap(warning, room()), "")
+    yield from ("", _build_outcome_table(report.outcomes), "")
+    yield from _render_cause_groups(report.groups, source_options)
+    for warning in sections.not_final[:_MAX_TOOL_WARNINGS]:
+        yield from (*wrap(warning, get_output_width()), "")
     yield "In the protocol's words. A call may be in several of these counts:"
-    yield from (_figures(sections.figures), "")
-    yield from _over_time(report.over_time)
+    yield from (_build_statistics_table(sections.figures), "")
+    yield from _render_histogram(report.over_time)
     for counts in sections.counts:
-        yield from ("", _counts(counts))
-    if not calls:
+        yield from ("", _build_count_table(counts))
+    if not list_calls:
         return
-    for listed in sections.lists:
-        yield from _calls(listed)
-    named = list(report.named(_CALLS))
-    if named:
+    for call_list in sections.lists:
+        yield from _render_call_list(call_list)
+    listed_calls = list(report.named(_MAX_CALLS))
+    if listed_calls:
         yield from ("", "timelines of the calls named here:")
-    for call in named:
-        yield to_copy(f"  {command('audit timeline', call.call_id, source)}")
+    for call in listed_calls:
+        yield no_wrap(f"  {command('audit timeline', call.call_id, source_options)}")
 
 
-def _may_stand(sections: ReportSections) -> Iterator[Part]:
+def _render_unresolved_effects(sections: ReportSections) -> Iterator[ReportPart]:
     if not sections.may_stand:
         return
-    yield from wrap(sections.may_stand, room())
+    yield from wrap(sections.may_stand, get_output_width())
     for advice in sections.advice:
-        yield from wrap(f"{advice.when}:", room())
-        yield to_copy(f"  {advice.command}")
-    yield from wrap(sections.flagged, room())
+        yield from wrap(f"{advice.when}:", get_output_width())
+        yield no_wrap(f"  {advice.command}")
+    yield from wrap(sections.flagged, get_output_width())
     yield ""
 
 
-def _outcomes(by_tool: Mapping[str, Counter[State]]) -> Table:
+def _build_outcome_table(counts_by_tool: Mapping[str, Counter[State]]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, collapse_padding=True)
     table.add_column("TOOL", overflow="fold")
     for name in ("calls", *State):
         table.add_column(name.upper(), justify="right")
-    tools = list(by_tool.items())
-    rows = tools[:_GROUPS]
-    if len(tools) > _GROUPS:
-        rows.append(("(other tools)", sum((counts for _, counts in tools[_GROUPS:]), Counter[State]())))
+    tools = list(counts_by_tool.items())
+    rows = tools[:_MAX_ROWS]
+    if len(tools) > _MAX_ROWS:
+        rows.append(("(other tools)", sum((counts for _, counts in tools[_MAX_ROWS:]), Counter[State]())))
     if len(tools) > 1:
-        rows.append(("(all)", sum(by_tool.values(), Counter[State]())))
+        rows.append(("(all)", sum(counts_by_tool.values(), Counter[State]())))
     for tool, counts in rows:
         cells = (Text(f"{counts[state]:,}", STATE_STYLES[state] if counts[state] else "dim") for state in State)
-        table.add_row(cropped(tool, LINE_CELLS) or "(unknown)", f"{counts.total():,}", *cells)
+        table.add_row(truncate(tool, MAX_LINE_WIDTH) or "(unknown)", f"{counts.total():,}", *cells)
     return table
 
 
-def _groups(groups: Sequence[Group], source: str) -> Iterator[Part]:
-    for group in groups[:_GROUPS]:
-        tool = cropped(group.tool, LINE_CELLS) or "an unknown tool"
-        words = f"{group.state}, {group.calls:,} of {tool}: {printable(group.reason)}"
-        for line in map(Text, wrap(words, room(), subsequent_indent="    ")):
+def _render_cause_groups(groups: Sequence[Group], source_options: str) -> Iterator[ReportPart]:
+    for group in groups[:_MAX_ROWS]:
+        tool = truncate(group.tool, MAX_LINE_WIDTH) or "an unknown tool"
+        description = f"{group.state}, {group.calls:,} of {tool}: {printable(group.reason)}"
+        for line in map(Text, wrap(description, get_output_width(), subsequent_indent="    ")):
             line.highlight_regex(f"^{group.state}", STATE_STYLES[group.state])
             yield line
         if group.state.is_open:
-            yield to_copy(f"  {command('audit timeline', group.example, source)}")
-    if len(groups) > _GROUPS:
-        yield f"and {len(groups) - _GROUPS:,} smaller groups (--json has all)"
+            yield no_wrap(f"  {command('audit timeline', group.example, source_options)}")
+    if len(groups) > _MAX_ROWS:
+        yield f"and {len(groups) - _MAX_ROWS:,} smaller groups (--json has all)"
     if groups:
         yield from ("`epochfence audit find --tool TOOL --outcome WORD` lists such calls.", "")
 
 
-def _figures(figures: Iterable[Figure]) -> Table:
-    table = _table(Column("", CellKind.TEXT), Column("count"), Column("", CellKind.TEXT))
+def _build_statistics_table(figures: Iterable[Figure]) -> Table:
+    table = _create_table(Column("", CellKind.TEXT), Column("count"), Column("", CellKind.TEXT))
     for figure in figures:
         table.add_row(figure.name, Text(f"{figure.number:,}", "bold red" if figure.is_alarm else ""), figure.meaning)
     return table
 
 
-def _over_time(over_time: Buckets) -> Iterator[str]:
-    buckets = list(over_time)
+def _render_histogram(histogram: Buckets) -> Iterator[str]:
+    buckets = list(histogram)
     # Merge adjacent buckets until the sparkline fits. -(-a // b) is ceiling division.
-    together = -(-len(buckets) // max(1, room() - _BESIDE_A_SPARKLINE))
-    yield f"from {moment(buckets[0].start_ms)}, {format_duration(together * over_time.width_ms)} for each column:"
+    buckets_per_column = -(-len(buckets) // max(1, get_output_width() - _SPARKLINE_LABELS_WIDTH))
+    yield f"from {format_utc_time(buckets[0].start_ms)}, {format_duration(buckets_per_column * histogram.width_ms)} for each column:"
     for name, verdicts in (("decisions", set(Verdict)), ("fences", {Verdict.FENCE}), ("rejections", {Verdict.REJECT})):
         counts = [sum(n for (verdict, _), n in bucket.counts.items() if verdict in verdicts) for bucket in buckets]
-        columns = [sum(counts[start : start + together]) for start in range(0, len(counts), together)]
-        yield f"  {name:<10} {_sparkline(columns)}  at most {max(columns):,}"
+        columns = [
+            sum(counts[start : start + buckets_per_column]) for start in range(0, len(counts), buckets_per_column)
+        ]
+        yield f"  {name:<10} {_format_sparkline(columns)}  at most {max(columns):,}"
 
 
-def _sparkline(counts: Sequence[int]) -> str:
+def _format_sparkline(counts: Sequence[int]) -> str:
     highest = max(*counts, 1)
-    steps = len(_STEPS) - 1
+    max_level = len(_SPARKLINE_BARS) - 1
     # Round up, so that any non-zero count is visible.
-    return "".join(_STEPS[-(-count * steps // highest)] for count in counts)
+    return "".join(_SPARKLINE_BARS[-(-count * max_level // highest)] for count in counts)
 
 
-def _counts(counts: CountTable) -> Table:
-    table = _table(Column(counts.name, CellKind.TEXT), Column("count"))
-    for what, count in counts.rows:
-        table.add_row(what, f"{count:,}")
+def _build_count_table(counts: CountTable) -> Table:
+    table = _create_table(Column(counts.name, CellKind.TEXT), Column("count"))
+    for label, count in counts.rows:
+        table.add_row(label, f"{count:,}")
     return table
 
 
-def _calls(listed: CallList) -> Iterator[Part]:
-    if not listed.rows:
+def _render_call_list(call_list: CallList) -> Iterator[ReportPart]:
+    if not call_list.rows:
         return
     yield ""
-    if listed.total > len(listed.rows):
-        yield f"{listed.title}, {len(listed.rows)} of {listed.total:,} (--json has all):"
+    if call_list.total > len(call_list.rows):
+        yield f"{call_list.title}, {len(call_list.rows)} of {call_list.total:,} (--json has all):"
     else:
-        yield f"{listed.title}:"
-    table = _table(*_NAME_OF_CALL, *(column for column in listed.columns if not column.is_wide))
-    for call, cells in listed.rows:
-        narrow = (cell for cell, column in zip(cells, listed.columns, strict=True) if not column.is_wide)
-        table.add_row(printable(call.call_id), cropped(call.tool or "", _TOOL_CELLS), str(call.partition), *narrow)
+        yield f"{call_list.title}:"
+    table = _create_table(*_CALL_COLUMNS, *(column for column in call_list.columns if not column.is_wide))
+    for call, cells in call_list.rows:
+        narrow_cells = (cell for cell, column in zip(cells, call_list.columns, strict=True) if not column.is_wide)
+        table.add_row(
+            printable(call.call_id), truncate(call.tool or "", _TOOL_WIDTH), str(call.partition), *narrow_cells
+        )
     yield table
 
 
-def _table(*columns: Column) -> Table:
+def _create_table(*columns: Column) -> Table:
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
     for column in columns:
         is_number = column.kind is CellKind.NUMBER

@@ -12,16 +12,16 @@ from itertools import islice
 from typing import Any
 
 from epochfence.cli._lines import (
-    LINE_CELLS,
-    STATE_CELLS,
+    MAX_LINE_WIDTH,
     STATE_STYLES,
+    STATE_WIDTH,
     STATUS_STYLES,
     UNSETTLED_STYLE,
     Cell,
-    Lines,
-    cropped,
-    moment,
-    size,
+    LinePrinter,
+    format_body_size,
+    format_utc_time,
+    truncate,
 )
 from epochfence.cli._streams import notify
 from epochfence.clients.reading.epoch_table import CallInTable, Standing, TablePartition, standing_of
@@ -32,47 +32,47 @@ from epochfence.text.printable import printable
 from epochfence.wire.jsonl import to_json
 
 STATUSES = tuple(status for status in Status if status is not Status.UNRECOGNIZED)
-_PARTITION = 3
-_SEQ = 6
-_CALL = 24
-_STANDS = 15
-_COMMITTED = 18
-_ALARM = 9
+_PARTITION_WIDTH = 3
+_SEQ_WIDTH = 6
+_CALL_WIDTH = 24
+_STATUS_WIDTH = 15
+_COMMITTED_WIDTH = 18
+_ALERT_WIDTH = 9
 
-_MEASURED = 100
+_ID_SAMPLE_SIZE = 100
 """How many call ids to measure when sizing the id column."""
 
 
-def call_json(call: CallInTable, undos: Undos | None = None) -> bytes:
+def encode_call_json(call: CallInTable, undos: Undos | None = None) -> bytes:
     values = {"type": "call_record", "partition": call.partition, **to_json(call.record)}
     values["outcome"] = outcome_of(call.record, undos)
     return json.dumps(values, ensure_ascii=False).encode() + b"\n"
 
 
-def print_table(lines: Lines, partitions: Iterable[TablePartition], as_json: bool, undos: Undos) -> None:
+def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_json: bool, undos: Undos) -> None:
     """Print one line per selected call. Text output also has a header, and totals that include unselected calls."""
-    standings: Counter[Standing] = Counter()
-    stands_at: list[str] = []
+    status_counts: Counter[Standing] = Counter()
+    positions: list[str] = []
     for partition in partitions:
         # Delay the header until the first partition has loaded, so that a connection error prints none.
-        if not as_json and not stands_at:
-            lines.make_room_for(record.call_id for record in islice(partition.calls(), _MEASURED))
-            lines.row(header())
+        if not as_json and not positions:
+            printer.fit_id_column(record.call_id for record in islice(partition.calls(), _ID_SAMPLE_SIZE))
+            printer.print_row(build_header())
         for record in partition.calls():
             call = CallInTable(partition.number, record)
             if as_json:
-                lines.json(call_json(call, undos))
+                printer.print_json(encode_call_json(call, undos))
                 continue
-            lines.row(call_cells(call, undos))
-            standings[standing_of(record)] += 1
-        standings += partition.others()
-        stands_at.append(_stands_at(partition))
+            printer.print_row(build_call_row(call, undos))
+            status_counts[standing_of(record)] += 1
+        status_counts += partition.others()
+        positions.append(_describe_position(partition))
     if not as_json:
-        for line in summary(standings, stands_at):
-            lines.text(line)
+        for line in format_totals(status_counts, positions):
+            printer.print_text(line)
 
 
-def _stands_at(partition: TablePartition) -> str:
+def _describe_position(partition: TablePartition) -> str:
     """Return the partition's checkpoint sequence number as text, and warn if its table is being rebuilt."""
     if partition.checkpoint is not None:
         return f"{partition.number}: {partition.checkpoint.seq}"
@@ -85,52 +85,52 @@ def _stands_at(partition: TablePartition) -> str:
     return f"{partition.number}: nothing decided"
 
 
-def summary(standings: Counter[Standing], stands_at: list[str]) -> list[str]:
-    by_status = {status: sum(n for s, n in standings.items() if s.status is status) for status in STATUSES}
-    unsettled = sum(n for standing, n in standings.items() if standing.unsettled)
-    total = standings.total()
-    parts = ", ".join(f"{count:,} {status}" for status, count in by_status.items() if count)
-    calls = "1 call" if total == 1 else f"{total:,} calls"
-    if parts:
-        calls += f": {parts}"
-    return [f"{calls}; {unsettled:,} unsettled", f"seq by partition: {', '.join(stands_at)}"]
+def format_totals(status_counts: Counter[Standing], positions: list[str]) -> list[str]:
+    by_status = {status: sum(n for key, n in status_counts.items() if key.status is status) for status in STATUSES}
+    unsettled = sum(n for key, n in status_counts.items() if key.unsettled)
+    total = status_counts.total()
+    breakdown = ", ".join(f"{count:,} {status}" for status, count in by_status.items() if count)
+    total_text = "1 call" if total == 1 else f"{total:,} calls"
+    if breakdown:
+        total_text += f": {breakdown}"
+    return [f"{total_text}; {unsettled:,} unsettled", f"seq by partition: {', '.join(positions)}"]
 
 
-def header() -> list[Cell]:
+def build_header() -> list[Cell]:
     return [
-        Cell("P", _PARTITION, "bold", right=True),
-        Cell("SEQ", _SEQ, "bold", right=True),
-        Cell("CALL", _CALL, "bold", yields=True),
-        Cell("LIVE, STATUS", _STANDS, "bold"),
-        Cell("COMMITTED", _COMMITTED, "bold"),
-        Cell("ALARM", _ALARM, "bold"),
-        Cell("OUTCOME", STATE_CELLS, "bold"),
+        Cell("P", _PARTITION_WIDTH, "bold", align_right=True),
+        Cell("SEQ", _SEQ_WIDTH, "bold", align_right=True),
+        Cell("CALL", _CALL_WIDTH, "bold", is_id=True),
+        Cell("LIVE, STATUS", _STATUS_WIDTH, "bold"),
+        Cell("COMMITTED", _COMMITTED_WIDTH, "bold"),
+        Cell("ALARM", _ALERT_WIDTH, "bold"),
+        Cell("OUTCOME", STATE_WIDTH, "bold"),
         Cell("TOOL", style="bold"),
     ]
 
 
-def call_cells(call: CallInTable, undos: Undos | None = None) -> list[Cell]:
+def build_call_row(call: CallInTable, undos: Undos | None = None) -> list[Cell]:
     record = call.record
     state = outcome_of(record, undos)
     return [
-        Cell(str(call.partition), _PARTITION, right=True),
-        Cell(str(record.seq), _SEQ, right=True),
-        Cell(printable(record.call_id), _CALL, yields=True),
-        Cell(f"{record.live_epoch:>2} {record.status}", _STANDS, STATUS_STYLES.get(record.status, "")),
-        Cell(_committed(record), _COMMITTED),
-        Cell(_alarm(record), _ALARM, UNSETTLED_STYLE),
-        Cell(state, STATE_CELLS, STATE_STYLES[state]),
-        Cell(cropped(record.tool, LINE_CELLS)),
+        Cell(str(call.partition), _PARTITION_WIDTH, align_right=True),
+        Cell(str(record.seq), _SEQ_WIDTH, align_right=True),
+        Cell(printable(record.call_id), _CALL_WIDTH, is_id=True),
+        Cell(f"{record.live_epoch:>2} {record.status}", _STATUS_WIDTH, STATUS_STYLES.get(record.status, "")),
+        Cell(_format_commit(record), _COMMITTED_WIDTH),
+        Cell(_format_alert(record), _ALERT_WIDTH, UNSETTLED_STYLE),
+        Cell(state, STATE_WIDTH, STATE_STYLES[state]),
+        Cell(truncate(record.tool, MAX_LINE_WIDTH)),
     ]
 
 
-def _committed(record: CallRecord) -> str:
+def _format_commit(record: CallRecord) -> str:
     if record.committed_epoch is None:
         return "-"
     return f"{record.committed_epoch:>2} {record.committed_by} {record.committed_outcome}"
 
 
-def _alarm(record: CallRecord) -> str:
+def _format_alert(record: CallRecord) -> str:
     """Return the reason why an unwanted side effect may remain, or an empty string."""
     if record.unsettled:
         return "UNSETTLED"
@@ -143,25 +143,29 @@ def _alarm(record: CallRecord) -> str:
     return "FLAGGED" if record.has_flagged_effect else ""
 
 
-_BODIES = frozenset({"arguments", "evidence"})
-_NAME_CELLS = 22
+_BODY_FIELDS = frozenset({"arguments", "evidence"})
+_LABEL_WIDTH = 22
 
 
-def print_call(lines: Lines, call: CallInTable, undos: Undos) -> None:
+def print_call(printer: LinePrinter, call: CallInTable, undos: Undos) -> None:
     """Print a call's record, one field per line."""
     state = outcome_of(call.record, undos)
-    lines.row(_field("outcome", state, STATE_STYLES[state]))
-    lines.row(_field("partition", str(call.partition)))
+    printer.print_row(_build_field_row("outcome", state, STATE_STYLES[state]))
+    printer.print_row(_build_field_row("partition", str(call.partition)))
     values = to_json(call.record)
     for name, value in values.items():
-        lines.row(_field(name, _shown(name, value, getattr(call.record, name)), _style(name, call.record)))
+        printer.print_row(
+            _build_field_row(
+                name, _format_field_value(name, value, getattr(call.record, name)), _get_field_style(name, call.record)
+            )
+        )
 
 
-def _field(name: str, shown: str, style: str = "") -> list[Cell]:
-    return [Cell(name, _NAME_CELLS, "bold"), Cell(shown, style=style)]
+def _build_field_row(name: str, text: str, style: str = "") -> list[Cell]:
+    return [Cell(name, _LABEL_WIDTH, "bold"), Cell(text, style=style)]
 
 
-def _style(name: str, record: CallRecord) -> str:
+def _get_field_style(name: str, record: CallRecord) -> str:
     if name == "status":
         return STATUS_STYLES.get(record.status, "")
     if name == "unsettled" and record.unsettled:
@@ -169,15 +173,15 @@ def _style(name: str, record: CallRecord) -> str:
     return ""
 
 
-def _shown(name: str, value: Any, raw: Any) -> str:
-    if name in _BODIES:
-        return size(raw)
+def _format_field_value(name: str, value: Any, raw_value: Any) -> str:
+    if name in _BODY_FIELDS:
+        return format_body_size(raw_value)
     if value is None:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
     if name.endswith(("at_ms", "since_ms")):
-        return f"{value} ({moment(value)})"
+        return f"{value} ({format_utc_time(value)})"
     if name == "remembered_orphans":
         return ", ".join(f"{orphan['outcome']} {orphan['execution_digest']}" for orphan in value) or "none"
     if value != "":

@@ -13,79 +13,86 @@ from rich.text import Text
 from epochfence.audit.render.decision_sentences import format_dispatch
 from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows, describe_timeline_range
 from epochfence.audit.timeline import Timeline
-from epochfence.cli._lines import STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, cropped, moment, room
-from epochfence.cli._print_stories import fact_lines, step_lines
+from epochfence.cli._lines import (
+    STATE_STYLES,
+    STATUS_STYLES,
+    UNSETTLED_STYLE,
+    format_utc_time,
+    get_output_width,
+    truncate,
+)
+from epochfence.cli._print_stories import render_fields, render_suggested_commands
 from epochfence.cli.decisions import VERDICT_STYLES
 from epochfence.protocol.vocabulary import Status
 from epochfence.text.printable import printable
 
-_LABEL = 12
-_FOREIGN = 48
-_TO_COPY = 1_000
+_LABEL_WIDTH = 12
+_MAX_SENDER_WIDTH = 48
+_MAX_KEY_WIDTH = 1_000
 """Generous because users copy idempotency keys and tool names. Generated keys are always shorter."""
 
 
-def timeline_lines(timeline: Timeline) -> Iterator[Text]:
+def render_timeline(timeline: Timeline) -> Iterator[Text]:
     """Yield the call's summary, then one block per event. Untrusted text is escaped and truncated."""
-    story = timeline.story
-    if story is not None:
-        yield Text(story.sentence, "bold")
-        yield Text(f"  {'outcome':<13}").append(story.headline, STATE_STYLES[story.state])
-        yield from (*fact_lines(story, whole=True), *step_lines(story), Text(""))
-    last = timeline.standing
-    stands = "no record" if last is None else f"{last.status} in epoch {last.live_epoch}"
+    summary = timeline.story
+    if summary is not None:
+        yield Text(summary.sentence, "bold")
+        yield Text(f"  {'outcome':<13}").append(summary.headline, STATE_STYLES[summary.state])
+        yield from (*render_fields(summary, detailed=True), *render_suggested_commands(summary), Text(""))
+    latest = timeline.standing
+    status_text = "no record" if latest is None else f"{latest.status} in epoch {latest.live_epoch}"
     unsettled = ""
-    if last is not None and last.unsettled:
+    if latest is not None and latest.unsettled:
         unsettled = ", unsettled"
     # Users copy the id, so never truncate it.
-    call = f"call {printable(timeline.call_id)}"
-    known = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {stands}{unsettled}"
-    fits = cell_len(call) + 2 + cell_len(known) <= room()
-    yield from map(Text, [f"{call}, {known}"] if fits else [call, known])
-    for part in filter(None, (describe_timeline_range(timeline), timeline.lacks)):
-        yield Text(f"in part: {part}")
+    call_label = f"call {printable(timeline.call_id)}"
+    details = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {status_text}{unsettled}"
+    fits_one_line = cell_len(call_label) + 2 + cell_len(details) <= get_output_width()
+    yield from map(Text, [f"{call_label}, {details}"] if fits_one_line else [call_label, details])
+    for limitation in filter(None, (describe_timeline_range(timeline), timeline.lacks)):
+        yield Text(f"in part: {limitation}")
     for row in build_moment_rows(timeline):
-        yield from _moment(row)
+        yield from _render_event(row)
 
 
-def _moment(row: MomentRow) -> Iterator[Text]:
+def _render_event(row: MomentRow) -> Iterator[Text]:
     """Yield the lines for an event, its verdict, any dispatch, and the resulting status."""
     event = row.moment
     decision = row.moment.decision
     yield Text("")
-    yield Text(f"seq {decision.seq}  {moment(decision.input.timestamp_ms)}  {row.passed_ms:+,} ms", "bold")
+    yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.passed_ms:+,} ms", "bold")
     source = ""
     if event.source:
-        source = f", calls itself {cropped(event.source, _FOREIGN)}"
-    lost = ""
+        source = f", calls itself {truncate(event.source, _MAX_SENDER_WIDTH)}"
+    missing_text = ""
     if event.lost is not None:
-        lost = f"; its record is not shown: {event.lost}"
-    yield from _field("said", f"{event.said} by the {event.speaker}{source}, token {event.token}{lost}")
+        missing_text = f"; its record is not shown: {event.lost}"
+    yield from _render_field("said", f"{event.said} by the {event.speaker}{source}, token {event.token}{missing_text}")
     if event.remark:
-        yield from _field("remark", event.remark)
-    yield from _field("decided", f"{row.verdict}. {row.sentence}", VERDICT_STYLES.get(decision.verdict, ""))
+        yield from _render_field("remark", event.remark)
+    yield from _render_field("decided", f"{row.verdict}. {row.sentence}", VERDICT_STYLES.get(decision.verdict, ""))
     if decision.dispatch is not None:
-        sent = decision.dispatch
-        shown = replace(
-            sent,
-            tool=cropped(sent.tool, _TO_COPY),
-            idempotency_key=cropped(sent.idempotency_key, _TO_COPY),
-            runner=None if sent.runner is None else cropped(sent.runner, _FOREIGN),
+        dispatch = decision.dispatch
+        truncated = replace(
+            dispatch,
+            tool=truncate(dispatch.tool, _MAX_KEY_WIDTH),
+            idempotency_key=truncate(dispatch.idempotency_key, _MAX_KEY_WIDTH),
+            runner=None if dispatch.runner is None else truncate(dispatch.runner, _MAX_SENDER_WIDTH),
         )
-        yield from _field("released", format_dispatch(shown))
+        yield from _render_field("released", format_dispatch(truncated))
     if decision.status is not None:
-        alarm = ", unsettled" if decision.unsettled else ""
+        suffix = ", unsettled" if decision.unsettled else ""
         style = UNSETTLED_STYLE if decision.unsettled else STATUS_STYLES.get(Status(decision.status), "")
-        yield from _field("then", f"{decision.status}, epoch {decision.live_epoch} live{alarm}", style)
+        yield from _render_field("then", f"{decision.status}, epoch {decision.live_epoch} live{suffix}", style)
 
 
-def _field(name: str, text: str, style: str = "") -> Iterator[Text]:
-    for number, line in enumerate(_wrapped(printable(text), room() - _LABEL)):
-        label = f"  {name}" if number == 0 else ""
-        yield Text(label.ljust(_LABEL)).append(line, style)
+def _render_field(name: str, text: str, style: str = "") -> Iterator[Text]:
+    for index, line in enumerate(_wrap_words(printable(text), get_output_width() - _LABEL_WIDTH)):
+        label = f"  {name}" if index == 0 else ""
+        yield Text(label.ljust(_LABEL_WIDTH)).append(line, style)
 
 
-def _wrapped(text: str, width: int) -> Iterator[str]:
+def _wrap_words(text: str, width: int) -> Iterator[str]:
     line = ""
     for word in text.split(" "):
         if line and cell_len(line) + 1 + cell_len(word) > width:

@@ -17,9 +17,9 @@ from typing import NamedTuple
 import typer
 
 from epochfence.audit.render.decision_sentences import format_manual_undo_advice, format_outstanding_effects
-from epochfence.cli._lines import Lines, to_copy
-from epochfence.cli._log_options import log_options, open_cluster, require_tool
-from epochfence.cli._print_table import call_cells, call_json, header
+from epochfence.cli._lines import LinePrinter, no_wrap
+from epochfence.cli._log_options import format_current_options, open_live_log, require_tool
+from epochfence.cli._print_table import build_call_row, build_header, encode_call_json
 from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
@@ -41,18 +41,18 @@ from epochfence.stories.commands import shell_word, tool_option
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import write_decision
 
-_SHOWN = 50
-_NAMED_IDS = 20
-_PROGRESS_EVERY_S = 2.0
-_WITH_APPLY = {
+_MAX_SHOWN_ROWS = 50
+_MAX_SHOWN_IDS = 20
+_PROGRESS_INTERVAL_S = 2.0
+_APPLY_DESCRIPTIONS = {
     Resolution.UNDO_AGAIN: "retries their undos",
     Resolution.DONE: "records that none of them has an effect any more",
     Resolution.KEEP: "records that their effects stay",
 }
-_FLAGS = {Resolution.UNDO_AGAIN: "", Resolution.DONE: "--done", Resolution.KEEP: "--keep"}
+_RESOLUTION_FLAGS = {Resolution.UNDO_AGAIN: "", Resolution.DONE: "--done", Resolution.KEEP: "--keep"}
 
 
-class Request(NamedTuple):
+class ResolveRequest(NamedTuple):
     """The requested resolution, with the output and log options of the command line."""
 
     resolution: Resolution
@@ -64,66 +64,72 @@ class Request(NamedTuple):
 
 
 async def resolve_many(
-    settings: Settings, request: Request, wanted: CallFilter, token: str | None, *, apply: bool
+    settings: Settings, request: ResolveRequest, call_filter: CallFilter, review_token: str | None, *, apply: bool
 ) -> None:
     """Resolve the escalated calls that match the filter and review token. Without `apply`, only list them."""
-    log = request.bootstrap_servers, request.prefix
+    log_args = request.bootstrap_servers, request.prefix
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {user_name()}")
-        within = wanted.within
-        standing = await operator.standing(tool=wanted.tool, since_ms=within.since_ms, until_ms=within.until_ms)
-        if wanted.tool is not None and not standing:
-            require_tool(wanted.tool, (), *log)
-        selection = select_calls(open_cluster(*log), standing, wanted, token)
+        time_window = call_filter.within
+        unresolved = await operator.standing(
+            tool=call_filter.tool, since_ms=time_window.since_ms, until_ms=time_window.until_ms
+        )
+        if call_filter.tool is not None and not unresolved:
+            require_tool(call_filter.tool, (), *log_args)
+        selection = select_calls(open_live_log(*log_args), unresolved, call_filter, review_token)
         records = [call.record for call in selection.calls]
-        undoless_tools = set[str]()
+        tools_without_undo = set[str]()
         if request.resolution is Resolution.UNDO_AGAIN:
-            undoless_tools = _find_tools_without_undo(selection.calls)
+            tools_without_undo = _find_tools_without_undo(selection.calls)
         unknown_ids = await find_unknown_names(connection, selection.unmatched_ids)
         selection = selection._replace(unmatched_ids=sorted(set(selection.unmatched_ids) - set(unknown_ids)))
-        dry_run = _format_dry_run(request, wanted, token or selection.token)
+        dry_run_command = _format_dry_run_command(request, call_filter, review_token or selection.token)
         if not apply:
-            nothing = "no call is selected" if wanted.ids else "none of the chosen calls needs a person"
-            _show(selection, request, undoless_tools, f"{dry_run} --apply", nothing)
+            empty_message = "no call is selected" if call_filter.ids else "none of the chosen calls needs a person"
+            _print_dry_run(selection, request, tools_without_undo, f"{dry_run_command} --apply", empty_message)
             _warn_of_unknown_ids(unknown_ids)
         else:
-            if wanted.tool is not None:
-                require_one_tool(wanted.tool, records)
+            if call_filter.tool is not None:
+                require_one_tool(call_filter.tool, records)
             for line in _explain_omissions(selection):
                 notify(line)
-            resolved = await _apply(operator, request, records, undoless_tools, dry_run)
+            resolved = await _apply_resolution(operator, request, records, tools_without_undo, dry_run_command)
             _warn_of_unknown_ids(unknown_ids)
-            undoless_calls = sum(call.tool in undoless_tools for call in records)
-            _sum_up(resolved, request.resolution.goal, undoless_tools, undoless_calls)
+            calls_without_undo = sum(call.tool in tools_without_undo for call in records)
+            _report_totals(resolved, request.resolution.goal, tools_without_undo, calls_without_undo)
     if unknown_ids:
         raise typer.Exit(1)
 
 
-async def _apply(
-    operator: Operator, request: Request, records: Sequence[CallRecord], undoless_tools: set[str], dry_run: str
+async def _apply_resolution(
+    operator: Operator,
+    request: ResolveRequest,
+    records: Sequence[CallRecord],
+    tools_without_undo: set[str],
+    dry_run_command: str,
 ) -> ResolvedCalls:
     """Resolve the calls and print each outcome. Requests run concurrently, so Ctrl-C leaves some outcomes unknown."""
-    lines = Lines()
-    goal = request.resolution.goal
-    states = Counter[State | None]()
+    printer = LinePrinter()
+    target_state = request.resolution.goal
+    state_counts = Counter[State | None]()
 
     def print_outcome(committed: CommittedDecision) -> None:
         decision = committed.decision
-        states[state_after(decision)] += 1
+        state_counts[state_after(decision)] += 1
         if request.as_json:
-            lines.json(write_decision(decision))
+            printer.print_json(write_decision(decision))
         else:
-            lines.text(printable(f"{decision.call_id}: {_describe_outcome(decision)}"))
+            printer.print_text(printable(f"{decision.call_id}: {_describe_outcome(decision)}"))
 
     resolver = Resolver(operator, request.resolution, request.note, print_outcome)
     try:
-        return await resolver.resolve_all(records, undoless_tools, _create_progress_printer(len(records)))
+        return await resolver.resolve_all(records, tools_without_undo, _create_progress_printer(len(records)))
     except asyncio.CancelledError:
         notify(
-            f"interrupted: at least {states[goal]:,} of {len(records):,} calls are {goal}. Requests that were already "
+            f"interrupted: at least {state_counts[target_state]:,} of {len(records):,} calls are {target_state}. Requests that were already "
             "sent still take effect, also for calls that are not shown. This dry run lists the calls that are left:"
         )
-        notify(dry_run)
+        notify(dry_run_command)
         raise
 
 
@@ -147,25 +153,25 @@ def _warn_of_unknown_ids(ids: Sequence[str]) -> None:
 
 
 def _format_ids(ids: Sequence[str]) -> str:
-    named = ", ".join(f"{name!r:.300}" for name in ids[:_NAMED_IDS])
-    more = f" and {len(ids) - _NAMED_IDS:,} more" if len(ids) > _NAMED_IDS else ""
-    return f"{len(ids):,} ({named}{more})"
+    shown_ids = ", ".join(f"{name!r:.300}" for name in ids[:_MAX_SHOWN_IDS])
+    suffix = f" and {len(ids) - _MAX_SHOWN_IDS:,} more" if len(ids) > _MAX_SHOWN_IDS else ""
+    return f"{len(ids):,} ({shown_ids}{suffix})"
 
 
 def _find_tools_without_undo(calls: Sequence[EscalatedCall]) -> set[str]:
     """Judge each tool by its newest call, since an undo may have been added after the older ones."""
-    newest = {call.record.tool: call.story for call in sorted(calls, key=lambda call: call.record.opened_at_ms)}
-    return {tool for tool, story in newest.items() if not story.has_undo}
+    newest_by_tool = {call.record.tool: call.story for call in sorted(calls, key=lambda call: call.record.opened_at_ms)}
+    return {tool for tool, summary in newest_by_tool.items() if not summary.has_undo}
 
 
 def _create_progress_printer(total: int) -> Callable[[int], None]:
     """Return a rate-limited progress callback. A spinner would collide with the outcomes on the same terminal."""
-    printed_s = time.monotonic()
+    last_report_s = time.monotonic()
 
     def print_progress(handled: int) -> None:
-        nonlocal printed_s
-        if time.monotonic() - printed_s >= _PROGRESS_EVERY_S:
-            printed_s = time.monotonic()
+        nonlocal last_report_s
+        if time.monotonic() - last_report_s >= _PROGRESS_INTERVAL_S:
+            last_report_s = time.monotonic()
             notify(f"{handled:,} of {total:,} calls are handled")
 
     return print_progress
@@ -188,16 +194,18 @@ def _explain_omissions(selection: Selection) -> Iterator[str]:
         )
 
 
-def _sum_up(resolved: ResolvedCalls, goal: State, undoless_tools: set[str], undoless_calls: int) -> None:
+def _report_totals(
+    resolved: ResolvedCalls, target_state: State, tools_without_undo: set[str], calls_without_undo: int
+) -> None:
     """Report how many calls reached the target state. If any did not, explain why and exit with 1."""
-    notify(f"{resolved.closed:,} of {resolved.chosen:,} calls are {goal}")
+    notify(f"{resolved.closed:,} of {resolved.chosen:,} calls are {target_state}")
     if resolved.flagged:
         notify(format_manual_undo_advice(resolved.flagged))
-    if resolved.waiting and undoless_tools:
-        notify(_no_undo(undoless_tools))
-    if resolved.waiting > undoless_calls:
+    if resolved.waiting and tools_without_undo:
+        notify(_format_no_undo_advice(tools_without_undo))
+    if resolved.waiting > calls_without_undo:
         notify(
-            f"{resolved.waiting:,} are not {goal} yet: check that their agent or compensator is running. "
+            f"{resolved.waiting:,} are not {target_state} yet: check that their agent or compensator is running. "
             "`epochfence audit find --unresolved` shows whether the undos fail"
         )
     if resolved.refusals:
@@ -208,7 +216,7 @@ def _sum_up(resolved: ResolvedCalls, goal: State, undoless_tools: set[str], undo
         raise typer.Exit(1)
 
 
-def _no_undo(tools: set[str]) -> str:
+def _format_no_undo_advice(tools: set[str]) -> str:
     return printable(
         f"there is no undo for {', '.join(sorted(tools))}: close these calls with --done if the effect is gone, or "
         "with --keep if it stays"
@@ -218,80 +226,86 @@ def _no_undo(tools: set[str]) -> str:
 # ---- the dry run ----------------------------------------------------------------------------------------------------
 
 
-def _format_dry_run(request: Request, wanted: CallFilter, token: str) -> str:
+def _format_dry_run_command(request: ResolveRequest, call_filter: CallFilter, review_token: str) -> str:
     """Return the command that repeats this selection. Times are absolute, because `--since 2h` would drift."""
     values = {
-        "--cause": wanted.cause,
+        "--cause": call_filter.cause,
         "--ids": request.ids_file,
-        "--since": wanted.within.since_ms,
-        "--until": wanted.within.until_ms,
-        "--reviewed": token,
+        "--since": call_filter.within.since_ms,
+        "--until": call_filter.within.until_ms,
+        "--reviewed": review_token,
         "--note": request.note or None,
     }
-    words = [
+    parts = [
         "epochfence resolve",
-        "" if wanted.tool is None else tool_option(wanted.tool),
+        "" if call_filter.tool is None else tool_option(call_filter.tool),
         *(f"{name} {shell_word(str(value))}" for name, value in values.items() if value is not None),
-        log_options(request.bootstrap_servers, request.prefix),
-        _FLAGS[request.resolution],
+        format_current_options(request.bootstrap_servers, request.prefix),
+        _RESOLUTION_FLAGS[request.resolution],
     ]
-    return " ".join(filter(None, words))
+    return " ".join(filter(None, parts))
 
 
-def _show(selection: Selection, request: Request, undoless_tools: set[str], command: str, nothing: str) -> None:
+def _print_dry_run(
+    selection: Selection, request: ResolveRequest, tools_without_undo: set[str], command: str, empty_message: str
+) -> None:
     """Print the selected calls, omissions and apply command. With --json, only the calls go to standard output."""
-    lines = Lines()
+    printer = LinePrinter()
     calls = selection.calls
     if request.as_json:
         for call in calls:
-            lines.json(call_json(CallInTable(call.partition, call.record)))
+            printer.print_json(encode_call_json(CallInTable(call.partition, call.record)))
     elif calls:
-        _print_calls(lines, calls, request.resolution, undoless_tools)
+        _print_calls(printer, calls, request.resolution, tools_without_undo)
     else:
-        lines.text(nothing)
-    say = notify if request.as_json else lines.text
+        printer.print_text(empty_message)
+    print_message = notify if request.as_json else printer.print_text
     for line in _explain_omissions(selection):
-        say(line)
-    if not any(call.record.may_stand and call.record.tool not in undoless_tools for call in calls):
+        print_message(line)
+    if not any(call.record.may_stand and call.record.tool not in tools_without_undo for call in calls):
         return
     if request.resolution is Resolution.UNDO_AGAIN:
-        say("if an undo cannot work: remove the effect by hand and add --done, or add --keep to let it stay")
-    say(f"nothing was changed. This command {_WITH_APPLY[request.resolution]}, and touches no other call:")
+        print_message("if an undo cannot work: remove the effect by hand and add --done, or add --keep to let it stay")
+    print_message(
+        f"nothing was changed. This command {_APPLY_DESCRIPTIONS[request.resolution]}, and touches no other call:"
+    )
     if request.as_json:
         notify(command)
     else:
-        lines.text(to_copy(f"  {command}"))
+        printer.print_text(no_wrap(f"  {command}"))
 
 
-def _print_calls(lines: Lines, calls: list[EscalatedCall], resolution: Resolution, undoless_tools: set[str]) -> None:
-    lines.text(format_outstanding_effects(Counter(call.record.tool for call in calls)))
-    lines.make_room_for(call.record.call_id for call in calls[:_SHOWN])
-    lines.row(header())
-    for call in calls[:_SHOWN]:
-        lines.row(call_cells(CallInTable(call.partition, call.record)))
-    if len(calls) > _SHOWN:
-        lines.text(f"and {len(calls) - _SHOWN:,} more (--json has all)")
-    for group in group_escalated([call.story for call in calls])[:_SHOWN]:
+def _print_calls(
+    printer: LinePrinter, calls: list[EscalatedCall], resolution: Resolution, tools_without_undo: set[str]
+) -> None:
+    printer.print_text(format_outstanding_effects(Counter(call.record.tool for call in calls)))
+    printer.fit_id_column(call.record.call_id for call in calls[:_MAX_SHOWN_ROWS])
+    printer.print_row(build_header())
+    for call in calls[:_MAX_SHOWN_ROWS]:
+        printer.print_row(build_call_row(CallInTable(call.partition, call.record)))
+    if len(calls) > _MAX_SHOWN_ROWS:
+        printer.print_text(f"and {len(calls) - _MAX_SHOWN_ROWS:,} more (--json has all)")
+    for group in group_escalated([call.story for call in calls])[:_MAX_SHOWN_ROWS]:
         options = f"{tool_option(group.tool)} --cause {group.key}"
-        lines.text(printable(f"{group.calls:,} with {options}, such as: {cause_text(group.oldest)}"))
+        printer.print_text(printable(f"{group.calls:,} with {options}, such as: {cause_text(group.oldest)}"))
     flagged = sum(not call.record.may_stand for call in calls)
     if flagged:
-        lines.text(format_manual_undo_advice(flagged))
-    if undoless_tools:
-        lines.text(_no_undo(undoless_tools))
+        printer.print_text(format_manual_undo_advice(flagged))
+    if tools_without_undo:
+        printer.print_text(_format_no_undo_advice(tools_without_undo))
     if resolution is Resolution.DONE:
         for line in _describe_effects([call.story for call in calls]):
-            lines.text(line)
+            printer.print_text(line)
 
 
-def _describe_effects(stories: Sequence[Story]) -> Iterator[str]:
+def _describe_effects(summaries: Sequence[Story]) -> Iterator[str]:
     """Yield warnings for --done about calls that had, or may have had, a side effect.
 
     This needs the call summaries, because a `CallRecord` does not distinguish a late success from a late error.
     """
-    succeeded = sum(story.tool_outcome is Outcome.SUCCESS for story in stories)
+    succeeded = sum(summary.tool_outcome is Outcome.SUCCESS for summary in summaries)
     if succeeded:
         yield f"the tool has reported a success for {succeeded:,} of them: `epochfence audit find` shows which"
-    in_doubt = sum(not story.is_answered for story in stories)
+    in_doubt = sum(not summary.is_answered for summary in summaries)
     if in_doubt:
         yield f"the tool never said whether it had an effect for {in_doubt:,} of them: check the backend"

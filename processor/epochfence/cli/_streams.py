@@ -20,8 +20,8 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.text.input import LineInput, lines_of
 from epochfence.text.printable import printable, printable_json
 
-_LEGIBLE = "epochfence.legible"
-_ALIKE = str.maketrans("…─━│┃╷╵╶╴┼╇╪▁▂▃▄▅▆▇█→–’‘“”", "~--||||--+++12345678>-''\"\"")
+_ENCODING_ERROR_HANDLER = "epochfence.legible"
+_ASCII_FALLBACKS = str.maketrans("…─━│┃╷╵╶╴┼╇╪▁▂▃▄▅▆▇█→–’‘“”", "~--||||--+++12345678>-''\"\"")
 """Substitutes for decorative characters that the terminal's encoding cannot represent."""
 
 
@@ -36,24 +36,24 @@ class ReaderLeftError(EpochfenceError):
     """128 + SIGPIPE, as shells report it for other programs."""
 
 
-class Loss(Enum):
+class WriteErrorPolicy(Enum):
     """What a subcommand does when its output cannot be written."""
 
-    ENDS_IT = auto()
-    IS_TOLD_AT_THE_END = auto()
+    ABORT = auto()
+    REPORT_AT_EXIT = auto()
     """Keep working without output, then exit with the error."""
-    IS_IGNORED = auto()
+    IGNORE = auto()
 
 
-class _Descriptor(io.RawIOBase):
+class _RawOutput(io.RawIOBase):
     """A raw writer that blocks even if its descriptor is non-blocking.
 
     After the first failure it discards all output, so that the final flush does not fail again.
     """
 
-    def __init__(self, descriptor: int, loss: Loss) -> None:
+    def __init__(self, descriptor: int, policy: WriteErrorPolicy) -> None:
         self._descriptor = descriptor
-        self.loss = loss
+        self.policy = policy
         self.failure: EpochfenceError | None = None
 
     def writable(self) -> bool:
@@ -72,90 +72,92 @@ class _Descriptor(io.RawIOBase):
             except BlockingIOError:
                 select.select([], [self._descriptor], [])
             except OSError as error:
-                self.failure = _failure(error)
-                if self.loss is Loss.ENDS_IT:
+                self.failure = _translate_write_error(error)
+                if self.policy is WriteErrorPolicy.ABORT:
                     raise self.failure from None
         return len(data)
 
 
-def _failure(error: OSError) -> EpochfenceError:
+def _translate_write_error(error: OSError) -> EpochfenceError:
     """Wrap the error, because typer and rich would intercept an OSError from an output stream."""
     if error.errno in (errno.EPIPE, errno.ECONNRESET):
         return ReaderLeftError("the reader of the output has gone")
     return OutputLostError(f"cannot write the output: {error.strerror}")
 
 
-def connect() -> None:
+def install_streams() -> None:
     """Wrap standard output and error, unless an embedding program has already replaced them."""
-    _occupy()
-    codecs.register_error(_LEGIBLE, _legible)
+    _reserve_standard_descriptors()
+    codecs.register_error(_ENCODING_ERROR_HANDLER, _replace_unencodable)
     if sys.stdout is sys.__stdout__:
-        sys.stdout = _text(sys.stdout, 1, Loss.ENDS_IT)
+        sys.stdout = _wrap_stream(sys.stdout, 1, WriteErrorPolicy.ABORT)
     if sys.stderr is sys.__stderr__:
-        sys.stderr = _text(sys.stderr, 2, Loss.IS_IGNORED)
+        sys.stderr = _wrap_stream(sys.stderr, 2, WriteErrorPolicy.IGNORE)
 
 
-def _occupy() -> None:
+def _reserve_standard_descriptors() -> None:
     """Point closed standard descriptors at /dev/null, so that a later file or socket cannot reuse their numbers.
 
     Each is opened in the opposite direction, so using it still fails.
     """
-    for number, wrong_way in ((0, os.O_WRONLY), (1, os.O_RDONLY), (2, os.O_RDONLY)):
+    for descriptor, opposite_mode in ((0, os.O_WRONLY), (1, os.O_RDONLY), (2, os.O_RDONLY)):
         try:
-            os.fstat(number)
+            os.fstat(descriptor)
         except OSError:
-            os.open(os.devnull, wrong_way)
+            os.open(os.devnull, opposite_mode)
 
 
-def _text(stream: Any, descriptor: int, loss: Loss) -> io.TextIOWrapper:
-    at_once = getattr(stream, "line_buffering", False) or getattr(stream, "write_through", False)
-    buffer = io.BufferedWriter(_Descriptor(descriptor, loss))
-    return io.TextIOWrapper(buffer, getattr(stream, "encoding", "utf-8"), _LEGIBLE, line_buffering=at_once)
+def _wrap_stream(stream: Any, descriptor: int, policy: WriteErrorPolicy) -> io.TextIOWrapper:
+    line_buffered = getattr(stream, "line_buffering", False) or getattr(stream, "write_through", False)
+    buffer = io.BufferedWriter(_RawOutput(descriptor, policy))
+    return io.TextIOWrapper(
+        buffer, getattr(stream, "encoding", "utf-8"), _ENCODING_ERROR_HANDLER, line_buffering=line_buffered
+    )
 
 
-def _legible(error: UnicodeError) -> tuple[str, int]:
+def _replace_unencodable(error: UnicodeError) -> tuple[str, int]:
     """Codec error handler that substitutes an ASCII look-alike, or else a backslash escape."""
     assert isinstance(error, UnicodeEncodeError)
-    text = error.object[error.start : error.end].translate(_ALIKE)
+    text = error.object[error.start : error.end].translate(_ASCII_FALLBACKS)
     return text.encode("ascii", "backslashreplace").decode("ascii"), error.end
 
 
-def output_loss(loss: Loss) -> None:
-    descriptor = _output()
-    if descriptor is not None:
-        descriptor.loss = loss
+def set_write_error_policy(policy: WriteErrorPolicy) -> None:
+    output = _get_raw_stdout()
+    if output is not None:
+        output.policy = policy
 
 
-def finished() -> EpochfenceError | None:
+def flush_output() -> EpochfenceError | None:
     """Flush standard output, and return the write error to report, if any."""
     try:
         sys.stdout.flush()
     except EpochfenceError as error:
         return error
-    descriptor = _output()
-    if descriptor is not None and descriptor.loss is not Loss.IS_IGNORED:
-        return descriptor.failure
+    output = _get_raw_stdout()
+    if output is not None and output.policy is not WriteErrorPolicy.IGNORE:
+        return output.failure
     return None
 
 
-def end_if_reader_left() -> None:
+def raise_if_pipe_closed() -> None:
     """Raise ReaderLeftError if the output pipe is closed. An idle subcommand never writes, so it has to poll."""
-    descriptor = _output()
-    if descriptor is not None:
+    output = _get_raw_stdout()
+    if output is not None:
         poll = select.poll()
-        poll.register(descriptor, select.POLLERR)
-        if any(happened & (select.POLLERR | select.POLLHUP) for _, happened in poll.poll(0)):
+        poll.register(output, select.POLLERR)
+        if any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0)):
             raise ReaderLeftError("the reader of the output has gone")
 
 
-def _output() -> _Descriptor | None:
+def _get_raw_stdout() -> _RawOutput | None:
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
-    if not isinstance(raw, _Descriptor):
+    if not isinstance(raw, _RawOutput):
         return None
     return raw
 
 
-def input_lines(busy: Callable[[], bool] = lambda: False) -> Iterator[bytes | None]:
+def read_stdin_lines(is_busy: Callable[[], bool] = lambda: False) -> Iterator[bytes | None]:
     """Iterate over input lines as they arrive. See `LineInput` for the errors.
 
     While `is_busy()` is true, the iterator yields None instead of blocking.
@@ -167,7 +169,7 @@ def input_lines(busy: Callable[[], bool] = lambda: False) -> Iterator[bytes | No
     except (AttributeError, OSError):
         # sys.stdin was replaced by an object without a file descriptor.
         return lines_of(sys.stdin.buffer)
-    return iter(LineInput(descriptor, busy))
+    return iter(LineInput(descriptor, is_busy))
 
 
 def notify(line: str) -> None:

@@ -13,7 +13,7 @@ import typer
 
 from epochfence.audit.time_ranges import format_timestamp, parse_duration_ms
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._progress import progress_shown
+from epochfence.cli._progress import show_progress
 from epochfence.clients.journal.file import FileJournal
 from epochfence.errors import UsageError
 from epochfence.log.choice import find_log
@@ -26,7 +26,7 @@ from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 
-_NEARLY_MS = 3_600_000
+_HOUR_MS = 3_600_000
 """Clock jumps and cutoff differences of up to an hour are not reported."""
 
 
@@ -84,67 +84,75 @@ def archive(
         journals = []
         if apply:
             journals = [stack.enter_context(FileJournal(path)) for path in journal or ()]
-        progress = stack.enter_context(progress_shown())
+        progress = stack.enter_context(show_progress())
         if is_file(address):
             path = path_of(address)
-            file = FileArchiver(path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock)
-            stack.enter_context(closing(file))
-            order = orders_to_processor(path, settings, file.parameters())
-            done = file.run(order, now_ms, progress, without_bodies=without_bodies) if apply else file.plan(now_ms)
+            file_archiver = FileArchiver(path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock)
+            stack.enter_context(closing(file_archiver))
+            send_command = orders_to_processor(path, settings, file_archiver.parameters())
+            result = (
+                file_archiver.run(send_command, now_ms, progress, without_bodies=without_bodies)
+                if apply
+                else file_archiver.plan(now_ms)
+            )
         else:
-            cluster = ClusterArchiver(settings, address, directory, older_than_ms)
-            done = cluster.run(now_ms, progress, without_bodies=without_bodies) if apply else cluster.plan(now_ms)
-        for opened in journals:
-            opened.erase_bodies(done.before_ms)
-    lines = [*_summary(done, directory, is_applied=apply, without_bodies=without_bodies)]
-    for line in (*lines, *_why_later_calls_stay(done, now_ms - older_than_ms, on_a_file=is_file(address))):
+            cluster_archiver = ClusterArchiver(settings, address, directory, older_than_ms)
+            result = (
+                cluster_archiver.run(now_ms, progress, without_bodies=without_bodies)
+                if apply
+                else cluster_archiver.plan(now_ms)
+            )
+        for open_journal in journals:
+            open_journal.erase_bodies(result.before_ms)
+    lines = [*_format_summary(result, directory, is_applied=apply, without_bodies=without_bodies)]
+    for line in (*lines, *_explain_retained_calls(result, now_ms - older_than_ms, is_file_log=is_file(address))):
         typer.echo(printable(line))
-    is_in_part = done.held_by or done.delayed or done.clock_step_ms > _NEARLY_MS or (without_bodies and done.kept)
-    raise typer.Exit(code=1 if is_in_part else 0)
+    is_partial = result.held_by or result.delayed or result.clock_step_ms > _HOUR_MS or (without_bodies and result.kept)
+    raise typer.Exit(code=1 if is_partial else 0)
 
 
-def _summary(done: Archived, directory: Path, *, is_applied: bool, without_bodies: bool) -> Iterator[str]:
-    what = f"{done.decisions:,} decisions and their events from before {format_timestamp(max(0, done.before_ms))} in {directory}"
+def _format_summary(result: Archived, directory: Path, *, is_applied: bool, without_bodies: bool) -> Iterator[str]:
+    description = f"{result.decisions:,} decisions and their events from before {format_timestamp(max(0, result.before_ms))} in {directory}"
     if is_applied:
-        yield f"archived {what}"
+        yield f"archived {description}"
     else:
-        yield f"--apply would archive {what}. The log forgets their calls and keys"
+        yield f"--apply would archive {description}. The log forgets their calls and keys"
     if without_bodies:
         erased = "erased" if is_applied else "it would erase for ever"
         yield f"{erased} the arguments, answers, labels and error texts of all archived calls from before that time"
-    if done.size_bytes is not None:
-        yield f"the log had {done.size_bytes[0]:,} bytes, and has {done.size_bytes[1]:,}"
+    if result.size_bytes is not None:
+        yield f"the log had {result.size_bytes[0]:,} bytes, and has {result.size_bytes[1]:,}"
 
 
-def _why_later_calls_stay(done: Archived, wanted_ms: int, *, on_a_file: bool) -> Iterator[str]:
+def _explain_retained_calls(result: Archived, requested_cutoff_ms: int, *, is_file_log: bool) -> Iterator[str]:
     """Yield the reasons why calls past the cutoff remain in the log, with remedies."""
-    if done.kept:
+    if result.kept:
         yield (
-            f"{len(done.kept):,} old calls stay with their bodies, because they are open or need a person, first "
-            f"{done.kept[0]!r}: `epochfence doctor` says what to do"
+            f"{len(result.kept):,} old calls stay with their bodies, because they are open or need a person, first "
+            f"{result.kept[0]!r}: `epochfence doctor` says what to do"
         )
-    if done.clock_step_ms > _NEARLY_MS:
+    if result.clock_step_ms > _HOUR_MS:
         yield (
-            f"later calls stay, because the clock is {done.clock_step_ms // _NEARLY_MS:,} hours ahead of the log's "
+            f"later calls stay, because the clock is {result.clock_step_ms // _HOUR_MS:,} hours ahead of the log's "
             "time: the machine was restarted, or its clock was set. If the clock is right, add --trust-clock, or run "
             "the command with --apply again after ten minutes"
         )
-    elif done.held_by and on_a_file:
+    elif result.held_by and is_file_log:
         yield (
-            f"later calls stay, because {len(done.held_by):,} old calls need a person or an undo, first "
-            f"{done.held_by[0]!r}: "
+            f"later calls stay, because {len(result.held_by):,} old calls need a person or an undo, first "
+            f"{result.held_by[0]!r}: "
             "`epochfence doctor` says what to do"
         )
-    elif done.held_by:
+    elif result.held_by:
         yield (
-            f"some old calls stay with their bodies, because the processor remembers {len(done.held_by):,} earlier "
-            f"calls or ledgers of their partitions, such as {done.held_by[0]!r}. These are open, need a person, are "
+            f"some old calls stay with their bodies, because the processor remembers {len(result.held_by):,} earlier "
+            f"calls or ledgers of their partitions, such as {result.held_by[0]!r}. These are open, need a person, are "
             "still in use, or are within retention_ms. `epochfence doctor` lists the calls that need a person"
         )
-    elif done.delayed:
+    elif result.delayed:
         yield (
-            f"{done.delayed:,} old calls stay until a younger one is old enough. That call came within ten minutes "
+            f"{result.delayed:,} old calls stay until a younger one is old enough. That call came within ten minutes "
             "after a restart of the machine or a jump of its clock, so the log has dated it like the old ones"
         )
-    elif done.before_ms < wanted_ms - _NEARLY_MS:
+    elif result.before_ms < requested_cutoff_ms - _HOUR_MS:
         yield "the time is earlier than --older-than, because retention_ms is longer, or two clocks differ"

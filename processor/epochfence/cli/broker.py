@@ -51,12 +51,14 @@ def start(
 
     --secure writes a settings file for each role and for `superuser`. Pass one to other subcommands with --config.
     """
-    local = LocalBroker(directory)
-    running = local.start(progress=lambda line: typer.echo(f"{line} ...", err=True), secure=secure, users=tuple(ROLES))
+    local_broker = LocalBroker(directory)
+    running = local_broker.start(
+        progress=lambda line: typer.echo(f"{line} ...", err=True), secure=secure, users=tuple(ROLES)
+    )
     # Only a secure broker has a directory of client configs, and needs ACLs.
     if running.clients is not None:
-        apply_grants(local.admin(), grants_of(principals_of(tuple(ROLES), ()), load_settings().topic_prefix))
-    _print(running, as_json)
+        apply_grants(local_broker.admin(), grants_of(principals_of(tuple(ROLES), ()), load_settings().topic_prefix))
+    _print_status(running, as_json)
 
 
 @broker.command(epilog="Example: epochfence broker stop")
@@ -72,22 +74,22 @@ def stop(directory: Directory = None, as_json: Json = False) -> None:
 @broker.command(epilog="Example: epochfence broker status --json")
 def status(directory: Directory = None, as_json: Json = False) -> None:
     """Print the local broker's status and address. Exits with 3 if it is not running."""
-    local = LocalBroker(directory)
-    running = local.status()
+    local_broker = LocalBroker(directory)
+    running = local_broker.status()
     if running is not None:
-        _print(running, as_json)
+        _print_status(running, as_json)
         return
     if as_json:
-        typer.echo(json.dumps({"running": False, "directory": str(local.directory)}))
-    raise ClusterError(f"no broker runs in {local.directory}: `epochfence broker start` starts it")
+        typer.echo(json.dumps({"running": False, "directory": str(local_broker.directory)}))
+    raise ClusterError(f"no broker runs in {local_broker.directory}: `epochfence broker start` starts it")
 
 
-def _print(running: RunningBroker, as_json: bool) -> None:
-    facts = {"bootstrap_servers": running.bootstrap_servers, "pid": running.pid, "directory": str(running.directory)}
+def _print_status(running: RunningBroker, as_json: bool) -> None:
+    details = {"bootstrap_servers": running.bootstrap_servers, "pid": running.pid, "directory": str(running.directory)}
     if running.clients is not None:
-        facts["clients"] = str(running.clients)
+        details["clients"] = str(running.clients)
     if as_json:
-        typer.echo(json.dumps({"running": True, **facts}))
+        typer.echo(json.dumps({"running": True, **details}))
     else:
         typer.echo(f"running at {running.bootstrap_servers} (pid {running.pid}, data in {running.directory})")
         if running.clients is not None:

@@ -3,7 +3,7 @@
 import typer
 
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._progress import progress_shown
+from epochfence.cli._progress import show_progress
 from epochfence.errors import UsageError
 from epochfence.log.choice import find_log
 from epochfence.log.file.paths import is_file, path_of
@@ -26,6 +26,6 @@ def compact(bootstrap_servers: BootstrapServers = None, prefix: Prefix = None) -
     address = find_log(settings)
     if not is_file(address):
         raise UsageError("this command is for a log in a file, and the log is a cluster: name a file with --log")
-    with progress_shown() as progress:
+    with show_progress() as progress:
         sizes = compaction.compact(path_of(address), settings.topic_prefix, progress)
     typer.echo(printable(f"{path_of(address)} had {sizes.before:,} bytes, and has {sizes.after:,}"))

@@ -9,16 +9,16 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.time_ranges import parse_duration_ms
-from epochfence.cli._log_options import log_options_for_any_folder, open_cluster
+from epochfence.cli._log_options import format_portable_options, open_live_log
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._streams import Loss, output_loss
+from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
 from epochfence.console.access import TOKEN_VARIABLE, AccessRules
 from epochfence.console.first_page import LogFollower
 from epochfence.console.pages import Pages
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError, install_command
 
-_ADDRESS = re.compile(r"(?:([A-Za-z0-9.-]+):|\[([0-9a-fA-F:.]+)\]:)?([0-9]{1,5})")
+_ADDRESS_PATTERN = re.compile(r"(?:([A-Za-z0-9.-]+):|\[([0-9a-fA-F:.]+)\]:)?([0-9]{1,5})")
 """Matches `host:port`, `[ipv6]:port` or `port`. The groups are host, IPv6 address and port."""
 
 
@@ -50,33 +50,33 @@ def console(
         from epochfence.console.server import Console
     except ModuleNotFoundError as error:
         raise UsageError(f"the console needs {error.name}: {install_command('console')}") from None
-    output_loss(Loss.IS_IGNORED)
-    address = _ADDRESS.fullmatch(listen.strip())
+    set_write_error_policy(WriteErrorPolicy.IGNORE)
+    address = _ADDRESS_PATTERN.fullmatch(listen.strip())
     if address is None or int(address[3]) > 65_535:
         raise UsageError(f"--listen {listen!r:.80} is no address: write it as 127.0.0.1:9470")
     host = address[1] or address[2] or "127.0.0.1"
     access = AccessRules(host, os.environ.get(TOKEN_VARIABLE))
     window_ms = parse_duration_ms(last)
-    open_archive = partial(open_cluster, bootstrap_servers, prefix)
-    with _listener(host, int(address[3])) as listener, LogFollower(open_archive, window_ms) as live:
-        pages = Pages(live, log_options_for_any_folder(bootstrap_servers, prefix))
+    open_log = partial(open_live_log, bootstrap_servers, prefix)
+    with _open_listener(host, int(address[3])) as listener, LogFollower(open_log, window_ms) as follower:
+        pages = Pages(follower, format_portable_options(bootstrap_servers, prefix))
         # Render once, so that the templates are compiled before the first request.
         pages.first({})
-        served = Console(pages, open_archive, access)
+        server = Console(pages, open_log, access)
         # The server re-raises the stop signal after shutdown. StopFlag handles it, which keeps the exit code at 0.
-        stopping = StopFlag()
+        should_stop = StopFlag()
 
-        def when_ready() -> None:
-            name = f"[{host}]" if ":" in host else host
-            print(f"http://{name}:{listener.getsockname()[1]}/", flush=True)
-            live.begin_counting()
+        def on_ready() -> None:
+            url_host = f"[{host}]" if ":" in host else host
+            print(f"http://{url_host}:{listener.getsockname()[1]}/", flush=True)
+            follower.begin_counting()
 
-        served.serve(listener, stopping, when_ready)
+        server.serve(listener, should_stop, on_ready)
 
 
-def _listener(host: str, port: int) -> socket.socket:
+def _open_listener(host: str, port: int) -> socket.socket:
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except (OSError, UnicodeError, TypeError) as error:
-        why = getattr(error, "strerror", None) or error
-        raise UsageError(f"cannot listen on {host}:{port} ({why}): choose another address with --listen") from None
+        reason = getattr(error, "strerror", None) or error
+        raise UsageError(f"cannot listen on {host}:{port} ({reason}): choose another address with --listen") from None

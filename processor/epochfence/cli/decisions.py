@@ -11,9 +11,18 @@ from typing import Annotated
 import typer
 
 from epochfence.broker import find_log
-from epochfence.cli._lines import STATE_CELLS, STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, Cell, Lines, moment, size
-from epochfence.cli._options import BootstrapServers, OnePartition, Prefix, ToolOption
-from epochfence.cli._streams import end_if_reader_left, notify
+from epochfence.cli._lines import (
+    STATE_STYLES,
+    STATE_WIDTH,
+    STATUS_STYLES,
+    UNSETTLED_STYLE,
+    Cell,
+    LinePrinter,
+    format_body_size,
+    format_utc_time,
+)
+from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix, ToolOption
+from epochfence.cli._streams import notify, raise_if_pipe_closed
 from epochfence.clients.reading.listing import ReaderPosition, list_decisions
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError
@@ -35,14 +44,14 @@ VERDICT_STYLES = {
     Verdict.SETTLE: "green",
     Verdict.ESCALATE: "bold red",
 }
-_PARTITION = 3
-_SEQ = 6
-_CALL = 12
-_EVENT = 14
-_VERDICT = 26
-_STATUS = 15
-_RELEASES = 18
-_TIME = 23
+_PARTITION_WIDTH = 3
+_SEQ_WIDTH = 6
+_CALL_WIDTH = 12
+_EVENT_WIDTH = 14
+_VERDICT_WIDTH = 26
+_STATUS_WIDTH = 15
+_DISPATCH_WIDTH = 18
+_TIME_WIDTH = 23
 
 
 def register(app: typer.Typer) -> None:
@@ -63,7 +72,7 @@ def decisions(
             "--from-beginning/--from-now", help="Where to begin. --from-now needs --follow.", show_default=False
         ),
     ] = True,
-    partition: OnePartition = None,
+    partition: PartitionOption = None,
     limit: Annotated[int | None, typer.Option(min=1, metavar="N", help="Stop after N decisions.")] = None,
     as_json: Annotated[
         bool,
@@ -98,14 +107,14 @@ def decisions(
     if follow or after is not None:
         position = ReaderPosition(after)
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    bootstrap = find_log(settings)
+    address = find_log(settings)
     configure_logs()
-    is_told_to_stop: Callable[[], bool] = StopFlag() if follow else lambda: False
+    stop_requested: Callable[[], bool] = StopFlag() if follow else lambda: False
 
-    def stopping() -> bool:
+    def should_stop() -> bool:
         if follow:
-            end_if_reader_left()
-        return is_told_to_stop()
+            raise_if_pipe_closed()
+        return stop_requested()
 
     if follow and tool is not None:
         try:
@@ -113,19 +122,19 @@ def decisions(
         except UsageError as error:
             # Only warn, since the tool's first call may arrive while following.
             notify(str(error))
-    listed = list_decisions(
+    stream = list_decisions(
         settings,
-        bootstrap,
+        address,
         call_id=call,
         partition=partition,
         follow=follow,
         from_now=not from_beginning,
-        start=_offsets(since, bootstrap_servers, prefix),
+        start=_fetch_start_offsets(since, bootstrap_servers, prefix),
         position=position,
-        stop=stopping,
+        stop=should_stop,
         notify=notify,
     )
-    if _show(islice(_of_tool(listed, tool), limit), as_json, follow, position) or follow:
+    if _print_decisions(islice(_filter_by_tool(stream, tool), limit), as_json, follow, position) or follow:
         return
     if tool is not None:
         _require_tool(tool, bootstrap_servers, prefix)
@@ -142,96 +151,98 @@ def _require_tool(tool: str, bootstrap_servers: str | None, prefix: str | None) 
     require_tool(tool, (), bootstrap_servers, prefix)
 
 
-def _offsets(since: str | None, bootstrap_servers: str | None, prefix: str | None) -> dict[int, int]:
+def _fetch_start_offsets(since: str | None, bootstrap_servers: str | None, prefix: str | None) -> dict[int, int]:
     """Return each partition's first offset at or after --since."""
     if since is None:
         return {}
     from epochfence.audit.time_ranges import fetch_offset_for_time
-    from epochfence.cli._log_options import open_cluster, time_range
+    from epochfence.cli._log_options import open_live_log, parse_time_range
 
-    since_ms = time_range(since, None).since_ms or 0
-    archive = open_cluster(bootstrap_servers, prefix)
+    since_ms = parse_time_range(since, None).since_ms or 0
+    log = open_live_log(bootstrap_servers, prefix)
     return {
-        n: fetch_offset_for_time(archive.partition(n), archive.facts.decisions_topic, since_ms)
-        for n in archive.partitions
+        partition: fetch_offset_for_time(log.partition(partition), log.facts.decisions_topic, since_ms)
+        for partition in log.partitions
     }
 
 
-def _of_tool(listed: Iterable[CommittedDecision], tool: str | None) -> Iterator[CommittedDecision]:
-    for committed in listed:
+def _filter_by_tool(stream: Iterable[CommittedDecision], tool: str | None) -> Iterator[CommittedDecision]:
+    for committed in stream:
         # Release 0.1.0 stored the tool name only in the dispatch.
         dispatch = committed.decision.dispatch
         if tool is None or is_named(committed.decision.tool or (dispatch.tool if dispatch else ""), tool):
             yield committed
 
 
-def _show(listed: Iterable[CommittedDecision], as_json: bool, flush: bool, position: ReaderPosition | None) -> bool:
+def _print_decisions(
+    stream: Iterable[CommittedDecision], as_json: bool, flush: bool, position: ReaderPosition | None
+) -> bool:
     """Print the decisions and return whether there were any. `position` advances as `stream` is consumed."""
-    lines = Lines()
+    printer = LinePrinter()
     count = 0
-    for count, committed in enumerate(listed, 1):
+    for count, committed in enumerate(stream, 1):
         if as_json:
             line = write_decision(committed.decision)
             # Splice the resume position in before the closing brace and newline.
-            lines.json(line if position is None else line[:-2] + f', "position": "{position}"}}\n'.encode())
+            printer.print_json(line if position is None else line[:-2] + f', "position": "{position}"}}\n'.encode())
         else:
             if count == 1:
-                lines.make_room_for([committed.decision.call_id])
-                lines.row(_header())
-            _print(lines, committed)
+                printer.fit_id_column([committed.decision.call_id])
+                printer.print_row(_build_header())
+            _print_decision(printer, committed)
         if flush:
-            lines.flush()
+            printer.flush()
     return count > 0
 
 
-def _header() -> list[Cell]:
+def _build_header() -> list[Cell]:
     return [
-        Cell("P", _PARTITION, "bold", right=True),
-        Cell("SEQ", _SEQ, "bold", right=True),
-        Cell("CALL", _CALL, "bold", yields=True),
-        Cell("EVENT, EPOCH", _EVENT, "bold"),
-        Cell("VERDICT, REASON", _VERDICT, "bold"),
-        Cell("LIVE, STATUS", _STATUS, "bold"),
-        Cell("RELEASES", _RELEASES, "bold"),
-        Cell("TIME (UTC)", _TIME, "bold"),
-        Cell("OUTCOME", STATE_CELLS, "bold"),
+        Cell("P", _PARTITION_WIDTH, "bold", align_right=True),
+        Cell("SEQ", _SEQ_WIDTH, "bold", align_right=True),
+        Cell("CALL", _CALL_WIDTH, "bold", is_id=True),
+        Cell("EVENT, EPOCH", _EVENT_WIDTH, "bold"),
+        Cell("VERDICT, REASON", _VERDICT_WIDTH, "bold"),
+        Cell("LIVE, STATUS", _STATUS_WIDTH, "bold"),
+        Cell("RELEASES", _DISPATCH_WIDTH, "bold"),
+        Cell("TIME (UTC)", _TIME_WIDTH, "bold"),
+        Cell("OUTCOME", STATE_WIDTH, "bold"),
     ]
 
 
-def _print(lines: Lines, committed: CommittedDecision) -> None:
-    lines.row(decision_cells(committed))
-    notes = decision_notes(committed.decision)
-    if notes:
-        lines.row([Cell("", _PARTITION + 1 + _SEQ), Cell(f"^ {notes}", style=UNSETTLED_STYLE)])
+def _print_decision(printer: LinePrinter, committed: CommittedDecision) -> None:
+    printer.print_row(build_decision_row(committed))
+    warnings = format_decision_warnings(committed.decision)
+    if warnings:
+        printer.print_row([Cell("", _PARTITION_WIDTH + 1 + _SEQ_WIDTH), Cell(f"^ {warnings}", style=UNSETTLED_STYLE)])
 
 
-def decision_cells(committed: CommittedDecision) -> list[Cell]:
+def build_decision_row(committed: CommittedDecision) -> list[Cell]:
     decision = committed.decision
     style = VERDICT_STYLES.get(decision.verdict, "")
     state = state_after(decision)
     return [
-        Cell(str(committed.partition), _PARTITION, right=True),
-        Cell(f"{decision.seq}", _SEQ, right=True),
-        Cell(printable(decision.call_id), _CALL, yields=True),
-        Cell(_event(decision), _EVENT),
-        Cell(_verdict(decision), _VERDICT, style),
-        Cell(*_status(decision)),
-        Cell(_releases(decision), _RELEASES),
-        Cell(moment(committed.timestamp_ms).removesuffix(" UTC"), _TIME),
-        Cell(state or "", STATE_CELLS, STATE_STYLES[state] if state else ""),
+        Cell(str(committed.partition), _PARTITION_WIDTH, align_right=True),
+        Cell(f"{decision.seq}", _SEQ_WIDTH, align_right=True),
+        Cell(printable(decision.call_id), _CALL_WIDTH, is_id=True),
+        Cell(_format_event(decision), _EVENT_WIDTH),
+        Cell(_format_verdict(decision), _VERDICT_WIDTH, style),
+        Cell(*_format_status(decision)),
+        Cell(_format_dispatch(decision), _DISPATCH_WIDTH),
+        Cell(format_utc_time(committed.timestamp_ms).removesuffix(" UTC"), _TIME_WIDTH),
+        Cell(state or "", STATE_WIDTH, STATE_STYLES[state] if state else ""),
     ]
 
 
-def decision_notes(decision: Decision) -> str:
-    notes = []
+def format_decision_warnings(decision: Decision) -> str:
+    warnings = []
     if decision.orphaned_effect:
-        notes.append(describe_orphan(decision.outcome))
+        warnings.append(describe_orphan(decision.outcome))
     if decision.unsettled:
-        notes.append("the call is unsettled")
-    return "; ".join(notes)
+        warnings.append("the call is unsettled")
+    return "; ".join(warnings)
 
 
-def _event(decision: Decision) -> str:
+def _format_event(decision: Decision) -> str:
     if decision.event is EventType.NONE:
         return "-"
     if decision.event is EventType.TOOL_CALL:
@@ -239,25 +250,25 @@ def _event(decision: Decision) -> str:
     return f"{decision.event} {'none' if decision.epoch is None else decision.epoch}"
 
 
-def _verdict(decision: Decision) -> str:
+def _format_verdict(decision: Decision) -> str:
     if decision.reason is Reason.NONE:
         return str(decision.verdict)
     return f"{decision.verdict} {decision.reason}"
 
 
-def _status(decision: Decision) -> tuple[str, int, str]:
+def _format_status(decision: Decision) -> tuple[str, int, str]:
     """Return the status cell's text, width and style."""
     status = decision.status
     if status is None:
-        return "-", _STATUS, ""
-    return f"{decision.live_epoch:>2} {status}", _STATUS, STATUS_STYLES.get(Status(status), "")
+        return "-", _STATUS_WIDTH, ""
+    return f"{decision.live_epoch:>2} {status}", _STATUS_WIDTH, STATUS_STYLES.get(Status(status), "")
 
 
-def _releases(decision: Decision) -> str:
+def _format_dispatch(decision: Decision) -> str:
     """Describe the dispatch, or else the size of the committed payload."""
     dispatch = decision.dispatch
     if dispatch is not None:
-        return f"{dispatch.action}#{dispatch.attempt} {size(dispatch.arguments)}"
+        return f"{dispatch.action}#{dispatch.attempt} {format_body_size(dispatch.arguments)}"
     if decision.payload is None:
         return ""
-    return f"payload {size(decision.payload)}"
+    return f"payload {format_body_size(decision.payload)}"

@@ -33,8 +33,8 @@ def demo(
     - 1: it does not.
     """
     try:
-        code = show(load_settings(bootstrap_servers=bootstrap_servers), keep=keep, as_json=as_json)
+        exit_code = show(load_settings(bootstrap_servers=bootstrap_servers), keep=keep, as_json=as_json)
     except Interrupted as interrupted:
         typer.echo("epochfence: interrupted. The demo has stopped everything that it started", err=True)
-        code = 128 + interrupted.number
-    raise typer.Exit(code)
+        exit_code = 128 + interrupted.number
+    raise typer.Exit(exit_code)

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from epochfence.broker import find_log
-from epochfence.cli._lines import Lines
+from epochfence.cli._lines import LinePrinter
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify
 from epochfence.operations.doctor import examine
@@ -35,14 +35,14 @@ def doctor(
     Before the topics exist, it checks that the cluster meets the processor's requirements.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    examination = examine(settings, find_log(settings), whole_file=whole_file)
+    report = examine(settings, find_log(settings), whole_file=whole_file)
     if as_json:
-        typer.echo(printable_json(json.dumps(examination.to_json())))
+        typer.echo(printable_json(json.dumps(report.to_json())))
     else:
-        lines = Lines()
-        for finding in examination.findings:
-            lines.text(printable(str(finding)))
-        if examination.well:
-            lines.text(f"found no problem at {examination.bootstrap}")
-        notify(f"the hot path of this installation is {examination.facts['hot_path']}")
-    raise typer.Exit(code=0 if examination.well else 1)
+        printer = LinePrinter()
+        for finding in report.findings:
+            printer.print_text(printable(str(finding)))
+        if report.well:
+            printer.print_text(f"found no problem at {report.bootstrap}")
+        notify(f"the hot path of this installation is {report.facts['hot_path']}")
+    raise typer.Exit(code=0 if report.well else 1)

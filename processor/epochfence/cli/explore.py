@@ -22,7 +22,7 @@ from epochfence.simulation.independence import explore_two
 from epochfence.simulation.seal_orders import explore_seal
 from epochfence.simulation.world import WHAT_IS_PROMISED, ExplorationSettings, Promise
 
-_PROMISES = "; ".join(f"{promise}: {text}" for promise, text in WHAT_IS_PROMISED.items())
+_PROMISES_HELP = "; ".join(f"{promise}: {text}" for promise, text in WHAT_IS_PROMISED.items())
 
 
 def register(app: typer.Typer) -> None:
@@ -51,13 +51,16 @@ def explore(
     hostile: Annotated[
         int, typer.Option(min=0, max=3, metavar="N", help="Number of events from a hostile sender.")
     ] = 0,
-    broken: Annotated[
+    broken_promise: Annotated[
         str | None,
         typer.Option(
-            "--break", metavar="PROMISE", help=f"Let a participant break this promise. {_PROMISES}.", show_default=False
+            "--break",
+            metavar="PROMISE",
+            help=f"Let a participant break this promise. {_PROMISES_HELP}.",
+            show_default=False,
         ),
     ] = None,
-    two: Annotated[
+    two_calls: Annotated[
         bool,
         typer.Option(
             "--two-calls", help="Check that two calls do not affect each other. This writes no trace and no diagram."
@@ -70,7 +73,7 @@ def explore(
     diagram_file: Annotated[
         Path | None, typer.Option("--diagram", metavar="FILE", help="Write the counterexample as a Mermaid diagram.")
     ] = None,
-    as_one_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
+    json_output: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
     seal: Annotated[
         bool,
         typer.Option(
@@ -89,28 +92,28 @@ def explore(
     finds no error in such a trace, because it sees only the log.
     """
     if seal:
-        _refuse_options_of_a_call(context)
-        _seal(states, as_one_json)
-    settings = _settings(policy, orphans, idempotent, epochs, duplicates, deliveries, hostile, broken)
-    if two:
-        _two_calls(settings, steps, states, as_one_json)
+        _validate_seal_options(context)
+        _run_seal(states, json_output)
+    settings = _build_settings(policy, orphans, idempotent, epochs, duplicates, deliveries, hostile, broken_promise)
+    if two_calls:
+        _run_two_calls(settings, steps, states, json_output)
         return
-    explored = Explorer(settings).run(steps, states)
-    if explored.counterexample is not None:
-        _write(trace, b"".join(line + b"\n" for line in trace_lines(explored.counterexample)))
-        _write(diagram_file, diagram(explored.counterexample).encode())
-    typer.echo(json.dumps(as_json(explored)) if as_one_json else "\n".join(report(explored)))
-    raise typer.Exit(0 if is_good(explored) else 1)
+    result = Explorer(settings).run(steps, states)
+    if result.counterexample is not None:
+        _write_if_requested(trace, b"".join(line + b"\n" for line in trace_lines(result.counterexample)))
+        _write_if_requested(diagram_file, diagram(result.counterexample).encode())
+    typer.echo(json.dumps(as_json(result)) if json_output else "\n".join(report(result)))
+    raise typer.Exit(0 if is_good(result) else 1)
 
 
-def _refuse_options_of_a_call(context: typer.Context) -> None:
+def _validate_seal_options(context: typer.Context) -> None:
     for option in context.command.params:
-        is_given = context.params[option.name or ""] != option.default
-        if is_given and option.opts[0] not in ("--seal", "--states", "--json", "--config"):
+        is_set = context.params[option.name or ""] != option.default
+        if is_set and option.opts[0] not in ("--seal", "--states", "--json", "--config"):
             raise UsageError(f"{option.opts[0]} has no effect with --seal: leave it out")
 
 
-def _settings(
+def _build_settings(
     policy: str,
     orphans: str,
     idempotent: bool,
@@ -118,14 +121,14 @@ def _settings(
     duplicates: int,
     deliveries: int,
     hostile: int,
-    broken: str | None,
+    broken_promise: str | None,
 ) -> ExplorationSettings:
     if policy not in (Policy.COMPENSATE, Policy.REPLAY):
         raise UsageError(f"there is no policy {policy!r}: give COMPENSATE or REPLAY")
     if orphans not in (Orphans.REPORT, Orphans.COMPENSATE):
         raise UsageError(f"--orphans cannot be {orphans!r}: give REPORT or COMPENSATE")
-    if broken is not None and broken not in list(Promise):
-        raise UsageError(f"there is no promise {broken!r}. Promises: {', '.join(Promise)}")
+    if broken_promise is not None and broken_promise not in list(Promise):
+        raise UsageError(f"there is no promise {broken_promise!r}. Promises: {', '.join(Promise)}")
     settings = ExplorationSettings(
         policy=Policy(policy),
         orphans=Orphans(orphans),
@@ -134,24 +137,26 @@ def _settings(
         duplicates=duplicates,
         deliveries=deliveries,
         hostile=hostile,
-        broken=None if broken is None else Promise(broken),
+        broken=None if broken_promise is None else Promise(broken_promise),
     )
     if settings.broken is not None and settings.broken not in settings.relied_on():
-        relied = ", ".join(settings.relied_on())
-        raise UsageError(f"with these options the protocol does not need the promise {broken}. It needs: {relied}")
+        required = ", ".join(settings.relied_on())
+        raise UsageError(
+            f"with these options the protocol does not need the promise {broken_promise}. It needs: {required}"
+        )
     return settings
 
 
-def _two_calls(settings: ExplorationSettings, steps: int | None, states: int, as_one_json: bool) -> None:
-    result = explore_two(settings, steps, states)
-    if as_one_json:
+def _run_two_calls(settings: ExplorationSettings, max_steps: int | None, max_states: int, json_output: bool) -> None:
+    result = explore_two(settings, max_steps, max_states)
+    if json_output:
         typer.echo(json.dumps({**asdict(result), "seconds": round(result.seconds, 3)}))
     else:
-        end = "every state within the bounds" if result.complete else "cut off by a bound"
+        coverage = "every state within the bounds" if result.complete else "cut off by a bound"
         typer.echo(
             "\n".join(
                 (
-                    f"EXPLORE two calls, states={result.states} depth={result.depth}: {end}",
+                    f"EXPLORE two calls, states={result.states} depth={result.depth}: {coverage}",
                     f"pairs of the states of one call={result.expected} time={result.seconds:.1f} s",
                     "PROPERTY OK: neither call touches the other"
                     if result.broken is None
@@ -162,19 +167,19 @@ def _two_calls(settings: ExplorationSettings, steps: int | None, states: int, as
     raise typer.Exit(result.broken is not None)
 
 
-def _seal(most: int, as_one_json: bool) -> NoReturn:
-    result = explore_seal(most)
-    if as_one_json:
+def _run_seal(max_states: int, json_output: bool) -> NoReturn:
+    result = explore_seal(max_states)
+    if json_output:
         typer.echo(json.dumps(result._asdict()))
     else:
-        end = "every order" if result.complete else "cut off by a bound"
-        typer.echo(f"EXPLORE seal, orders={result.orders} races={result.races}: {end}")
-        failed = [f"PROPERTY FAIL: {why} ({count} times)" for why, count in result.broken.items()]
-        typer.echo("\n".join(failed) or "PROPERTY OK: readers act on exactly one decision for each input")
+        coverage = "every order" if result.complete else "cut off by a bound"
+        typer.echo(f"EXPLORE seal, orders={result.orders} races={result.races}: {coverage}")
+        failures = [f"PROPERTY FAIL: {reason} ({count} times)" for reason, count in result.broken.items()]
+        typer.echo("\n".join(failures) or "PROPERTY OK: readers act on exactly one decision for each input")
     raise typer.Exit(bool(result.broken))
 
 
-def _write(path: Path | None, content: bytes) -> None:
+def _write_if_requested(path: Path | None, content: bytes) -> None:
     if path is None:
         return
     try:

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.cli._streams import input_lines, print_json
+from epochfence.cli._streams import print_json, read_stdin_lines
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
@@ -60,49 +60,51 @@ def fold(
     and events rejected for an invalid value.
     """
     options = {"retention_ms": retention_ms, "max_body_bytes": max_body_bytes, "rules_version": rules_version}
-    lines = LineFold(parameters_in_force(options))
-    count = 0
-    undecodable = 0
-    first = ""
+    line_fold = LineFold(resolve_parameters(options))
+    line_count = 0
+    undecodable_count = 0
+    first_error = ""
     try:
-        for line in input_lines(_shown):
+        for line in read_stdin_lines(_flush_when_idle):
             if line is None:
                 continue
             if not line:
-                lines.skip()
-                count += 1
+                line_fold.skip()
+                line_count += 1
                 continue
-            decision = lines.decide(line)
+            decision = line_fold.decide(line)
             print_json(write_decision(decision, decided=False))
             is_event = decision.reason is not Reason.UNDECODABLE
-            if lines.wrong is not None:
-                what = f"is rejected as {decision.reason}" if is_event else "is no event"
-                named = f"line {count + 1} (offset {count}) {what}: {lines.wrong}"
-                print(printable(named), file=sys.stderr)
+            if line_fold.wrong is not None:
+                problem = f"is rejected as {decision.reason}" if is_event else "is no event"
+                message = f"line {line_count + 1} (offset {line_count}) {problem}: {line_fold.wrong}"
+                print(printable(message), file=sys.stderr)
             if not is_event:
-                undecodable += 1
-                first = first or named
-            count += 1
+                undecodable_count += 1
+                first_error = first_error or message
+            line_count += 1
     except TextError as error:
-        raise UsageError(f"line {count + 1} is {error}: this line and the lines after it were not decided") from None
-    if undecodable:
-        raise EpochfenceError(f"{undecodable} of {count} lines were decided UNDECODABLE; {first}")
+        raise UsageError(
+            f"line {line_count + 1} is {error}: this line and the lines after it were not decided"
+        ) from None
+    if undecodable_count:
+        raise EpochfenceError(f"{undecodable_count} of {line_count} lines were decided UNDECODABLE; {first_error}")
 
 
-def parameters_in_force(options: Mapping[str, int | None], *, may_be_set: bool = True) -> Parameters:
+def resolve_parameters(options: Mapping[str, int | None], *, use_settings: bool = True) -> Parameters:
     """Return the protocol parameters. Options that are not None override the settings, which override the defaults."""
-    given = {name: value for name, value in options.items() if value is not None}
-    has_variables = any(name.upper().startswith("EPOCHFENCE_") for name in os.environ)
-    if not may_be_set or not (has_variables or os.path.lexists("epochfence.toml")):
-        return Parameters(**given)
+    overrides = {name: value for name, value in options.items() if value is not None}
+    has_env_settings = any(name.upper().startswith("EPOCHFENCE_") for name in os.environ)
+    if not use_settings or not (has_env_settings or os.path.lexists("epochfence.toml")):
+        return Parameters(**overrides)
     # Loading settings takes longer than the rest of this subcommand, so import them only when some exist.
     from epochfence.settings import load_settings
 
     settings = load_settings()
-    return Parameters(settings.retention_ms, settings.max_body_bytes, settings.rules_version)._replace(**given)
+    return Parameters(settings.retention_ms, settings.max_body_bytes, settings.rules_version)._replace(**overrides)
 
 
-def _shown() -> bool:
+def _flush_when_idle() -> bool:
     """Flush before waiting for input, so that an interactive user sees each decision. Returns False (not busy)."""
     sys.stdout.flush()
     return False

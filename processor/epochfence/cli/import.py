@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._progress import progress_shown
+from epochfence.cli._progress import show_progress
 from epochfence.log.choice import find_log
 from epochfence.log.file.paths import is_file, path_of
 from epochfence.operations.import_source import ImportSource
@@ -18,10 +18,10 @@ from epochfence.text.printable import printable
 
 def register(app: typer.Typer) -> None:
     """Add the subcommand to the command line."""
-    app.command("import", epilog="Example: epochfence import backup --log file:restored.epochfence")(import_export)
+    app.command("import", epilog="Example: epochfence import backup --log file:restored.epochfence")(import_command)
 
 
-def import_export(
+def import_command(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="The files that `audit export` wrote.")],
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
@@ -38,21 +38,21 @@ def import_export(
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
-    cluster = None
+    cluster_import = None
     if not is_file(address):
-        cluster = ClusterImport(settings, address)
-    if cluster is None:
+        cluster_import = ClusterImport(settings, address)
+    if cluster_import is None:
         refuse_used_file(path_of(address))
-    with progress_shown() as progress:
+    with show_progress() as progress:
         source = ImportSource(directory, settings.topic_prefix, progress)
-        if cluster is None:
+        if cluster_import is None:
             import_to_file(source, path_of(address))
         else:
-            cluster.run(source)
+            cluster_import.run(source)
     typer.echo(printable(f"imported {source.calls:,} calls into {address}. Do not use the old log again."))
     if source.running_calls:
         typer.echo(f"{source.running_calls:,} calls were running. The processor ends them, like overdue ones.")
-    if cluster is not None:
+    if cluster_import is not None:
         typer.echo("Start the processor, and wait until it is ready, before you start a client.")
         if source.manifest.registry_schemas:
             typer.echo("Its schema registry must have the ids and schemas that manifest.json of the export lists.")

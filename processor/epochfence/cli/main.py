@@ -24,13 +24,13 @@ from typer.main import get_group
 
 from epochfence import __version__
 from epochfence.cli._options import ConfigFile, LogFile
-from epochfence.cli._streams import ReaderLeftError, connect, finished
+from epochfence.cli._streams import ReaderLeftError, flush_output, install_streams
 from epochfence.engine.hot_path import hot_path
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.text.input import CONFIG_VARIABLE, at_home
 from epochfence.text.printable import printable
 
-GROUPS = {
+COMMAND_GROUPS = {
     "Inspect calls": {
         "table": "Print the current state of each retained call.",
         "audit": "Verify the log, and find out what happened. Read-only.",
@@ -77,37 +77,37 @@ GROUPS = {
 
 The help and docs/reference/cli.md follow this order, with everyday tasks first.
 """
-VERBS = {verb: group for group, verbs in GROUPS.items() for verb in verbs}
+GROUP_BY_COMMAND = {command: group for group, commands in COMMAND_GROUPS.items() for command in commands}
 """Each key is also the name of the subcommand's module in this package."""
 
-_OF_KAFKA = ("epochfence.cli.topics", "epochfence.cli.demo", "epochfence.cli.publish")
+_KAFKA_ONLY_MODULES = ("epochfence.cli.topics", "epochfence.cli.demo", "epochfence.cli.publish")
 """Subcommands that need a cluster, so they have no `--log`."""
 
 
 @contextmanager
-def _settings_in(config: str | None, log: str | None = None) -> Iterator[None]:
+def _override_environment(config: str | None, log: str | None = None) -> Iterator[None]:
     """Temporarily export --config and --log as environment variables, so that child processes inherit them.
 
     --log also blanks any bootstrap servers set in the environment.
     """
-    given = {
+    overrides = {
         CONFIG_VARIABLE: config,
         "EPOCHFENCE_LOG": log,
         "EPOCHFENCE_BOOTSTRAP_SERVERS": None if log is None else "",
     }
-    before = {name: os.environ.get(name) for name in given}
-    os.environ.update({name: value for name, value in given.items() if value is not None})
+    previous = {name: os.environ.get(name) for name in overrides}
+    os.environ.update({name: value for name, value in overrides.items() if value is not None})
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, value in previous.items():
             if value is None:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
 
 
-def _as_every_verb(function: Callable[..., Any]) -> Callable[..., Any]:
+def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a subcommand to add `--config`, and `--log` if it supports file logs.
 
     The wrapper also expands `~` in path arguments, which shells leave alone in `--html=~/a`.
@@ -117,55 +117,55 @@ def _as_every_verb(function: Callable[..., Any]) -> Callable[..., Any]:
         # Already wrapped: module-level Typer groups are reused across invocations.
         return function
     options: dict[str, Any] = {"config": ConfigFile}
-    if "bootstrap_servers" in signature.parameters and function.__module__ not in _OF_KAFKA:
+    if "bootstrap_servers" in signature.parameters and function.__module__ not in _KAFKA_ONLY_MODULES:
         options["log"] = LogFile
 
     @wraps(function)
-    def verb(*, config: str | None, log: str | None = None, **values: Any) -> Any:
-        if log is not None and values.get("bootstrap_servers") is not None:
+    def wrapper(*, config: str | None, log: str | None = None, **kwargs: Any) -> Any:
+        if log is not None and kwargs.get("bootstrap_servers") is not None:
             raise UsageError("--log names a file and --bootstrap-servers a cluster: give one of them")
-        if log is not None and values.get("from_dir") is not None:
+        if log is not None and kwargs.get("from_dir") is not None:
             raise UsageError("--log names a log and --from an export: give one of them")
-        paths = {name: at_home(value) for name, value in values.items() if isinstance(value, Path)}
-        with _settings_in(config, log):
-            return function(**{**values, **paths})
+        paths = {name: at_home(value) for name, value in kwargs.items() if isinstance(value, Path)}
+        with _override_environment(config, log):
+            return function(**{**kwargs, **paths})
 
     # Typer discovers options from the signature and annotations, so extend both.
-    added = [
+    extra_parameters = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=option)
         for name, option in options.items()
     ]
-    verb.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *added])  # type: ignore[attr-defined]
-    verb.__annotations__ = {**function.__annotations__, **options}
-    return verb
+    wrapper.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *extra_parameters])  # type: ignore[attr-defined]
+    wrapper.__annotations__ = {**function.__annotations__, **options}
+    return wrapper
 
 
-def _finish(verb: typer.Typer) -> None:
-    for command in verb.registered_commands:
+def _prepare_commands(sub_app: typer.Typer) -> None:
+    for command in sub_app.registered_commands:
         assert command.callback is not None
-        command.callback = _as_every_verb(command.callback)
-        command.help = unwrapped(inspect.getdoc(command.callback) or "")
-    for group in verb.registered_groups:
+        command.callback = _add_common_options(command.callback)
+        command.help = unwrap_paragraphs(inspect.getdoc(command.callback) or "")
+    for group in sub_app.registered_groups:
         assert group.typer_instance is not None
-        _finish(group.typer_instance)
+        _prepare_commands(group.typer_instance)
 
 
-def _without_types_of_flags(command: Any) -> Any:
+def _hide_flag_metavars(command: Any) -> Any:
     """Typer would print `<bool>` after each flag in the help, as if the flag took a value."""
     for parameter in command.get_params(typer.Context(command)):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
-    for inner in getattr(command, "commands", {}).values():
-        _without_types_of_flags(inner)
+    for subcommand in getattr(command, "commands", {}).values():
+        _hide_flag_metavars(subcommand)
     return command
 
 
-def unwrapped(text: str) -> str:
+def unwrap_paragraphs(text: str) -> str:
     """Join each paragraph and list item into one line, so that the help is wrapped to the terminal's width."""
     return re.sub(r"(?<!\n)\n(?!\n|- ) *", " ", text)
 
 
-class _Verbs(TyperGroup):
+class _LazyGroup(TyperGroup):
     """A command group that imports a subcommand's module on first use, to keep startup fast.
 
     Click objects are typed as `Any`, because newer Typer releases vendor their own copy of Click.
@@ -188,30 +188,30 @@ class _Verbs(TyperGroup):
         return option
 
     def list_commands(self, ctx: Any) -> list[str]:
-        return list(VERBS)
+        return list(GROUP_BY_COMMAND)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        if args[0] not in VERBS and (similar := get_close_matches(args[0], VERBS, n=1)):
+        if args[0] not in GROUP_BY_COMMAND and (similar := get_close_matches(args[0], GROUP_BY_COMMAND, n=1)):
             ctx.fail(f"No such command {args[0]!r}. Did you mean {similar[0]!r}?")
         return super().resolve_command(ctx, args)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        if cmd_name not in VERBS:
+        if cmd_name not in GROUP_BY_COMMAND:
             return None
-        group = VERBS[cmd_name]
+        group = GROUP_BY_COMMAND[cmd_name]
         if self._is_listing:
-            return TyperCommand(cmd_name, help=GROUPS[group][cmd_name], rich_help_panel=group)
-        verb = typer.Typer()
-        import_module(f"epochfence.cli.{cmd_name}").register(verb)
-        _finish(verb)
-        command = _without_types_of_flags(get_group(verb).commands[cmd_name])
+            return TyperCommand(cmd_name, help=COMMAND_GROUPS[group][cmd_name], rich_help_panel=group)
+        sub_app = typer.Typer()
+        import_module(f"epochfence.cli.{cmd_name}").register(sub_app)
+        _prepare_commands(sub_app)
+        command = _hide_flag_metavars(get_group(sub_app).commands[cmd_name])
         command.rich_help_panel = group
         return command
 
 
 app = typer.Typer(
     name="epochfence",
-    cls=_Verbs,
+    cls=_LazyGroup,
     help="A fence in front of every tool call that has a durable effect. `epochfence demo` shows it at work.",
     no_args_is_help=True,
     add_completion=False,
@@ -219,8 +219,8 @@ app = typer.Typer(
 )
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"epochfence {__version__} (hot path {hot_path()})")
         raise typer.Exit()
 
@@ -230,43 +230,43 @@ def _root(
     context: typer.Context,
     config: ConfigFile = None,
     version: bool = typer.Option(
-        False, "--version", metavar="", callback=_version, is_eager=True, help="Print the version."
+        False, "--version", metavar="", callback=_print_version, is_eager=True, help="Print the version."
     ),
 ) -> None:
-    context.with_resource(_settings_in(config))
+    context.with_resource(_override_environment(config))
     # The subcommand's module is imported by now, so re-enable the garbage collection that main() paused.
-    _leave_to_the_end()
+    _freeze_gc_once()
     gc.enable()
 
 
 @cache
-def _leave_to_the_end() -> None:
+def _freeze_gc_once() -> None:
     """Exempt all existing objects from garbage collection. Cached, because a program may call main() repeatedly."""
     gc.freeze()
 
 
 def main() -> None:
     """Run a subcommand and exit. An EpochfenceError becomes one line on stderr and its exit code."""
-    connect()
+    install_streams()
     # Pause garbage collection during imports. Modules live until exit, and scanning them would take a quarter of a
     # short subcommand's run time.
     gc.disable()
-    code: Any = 0
+    exit_code: Any = 0
     failure: EpochfenceError | None = None
     try:
         app()
-    except SystemExit as ended:
-        code = ended.code
+    except SystemExit as system_exit:
+        exit_code = system_exit.code
     except EpochfenceError as error:
         failure = error
     finally:
         # `--help` exits before `_root` runs.
-        _leave_to_the_end()
+        _freeze_gc_once()
         gc.enable()
-    failure = failure or finished()
+    failure = failure or flush_output()
     if failure is not None:
-        code = code or failure.exit_code
+        exit_code = exit_code or failure.exit_code
         if not isinstance(failure, ReaderLeftError):
             # The message may quote a user's or a sender's text, so control characters are escaped.
             print(f"epochfence: {printable(str(failure))}", file=sys.stderr)
-    sys.exit(code)
+    sys.exit(exit_code)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from epochfence.mcp_proxy.status import ConfigStatus
 
 
-_SERVER = "epochfence.mcp.server"
+_SERVER_META_KEY = "epochfence.mcp.server"
 """The `ctx.meta` key for a server command line or URL that was passed instead of a config."""
 
 
@@ -34,32 +34,34 @@ class _ServeByDefault(TyperGroup):
         if args and args[0] not in self.commands and (not args[0].startswith("-") or "--" in args):
             args = ["serve", *args]
         if args[:1] == ["serve"]:
-            args, ctx.meta[_SERVER] = _without_server(args)
+            args, ctx.meta[_SERVER_META_KEY] = _split_server_args(args)
         return super().parse_args(ctx, args)
 
 
-def _without_server(args: list[str]) -> tuple[list[str], list[str]]:
+def _split_server_args(args: list[str]) -> tuple[list[str], list[str]]:
     """Return (arguments for `serve`, the server's command line or URL). The second list may be empty."""
     if args[1:] and args[1].startswith(("http://", "https://")):
         return [args[0], *args[2:]], [args[1]]
     if "--" not in args:
         return args, []
-    at = args.index("--")
-    server = args[at + 1 :]
+    separator_index = args.index("--")
+    server = args[separator_index + 1 :]
     # `--` can also precede a config file whose name starts with a hyphen.
-    if len(server) == 1 and _is_config(server[0]):
+    if len(server) == 1 and _is_config_path(server[0]):
         return args, []
-    return args[:at], server
+    return args[:separator_index], server
 
 
-def _is_config(word: str) -> bool:
-    return word.endswith(".toml") or (os.path.isfile(word) and not os.access(word, os.X_OK))  # noqa: PTH113
+def _is_config_path(arg: str) -> bool:
+    return arg.endswith(".toml") or (os.path.isfile(arg) and not os.access(arg, os.X_OK))  # noqa: PTH113
 
 
 mcp = typer.Typer(cls=_ServeByDefault, no_args_is_help=True, help="Fence the tools of an MCP server.")
 
-File = Annotated[Path, typer.Argument(metavar="FILE", help="Names the server and its fenced tools.")]
-Target = Annotated[str, typer.Argument(metavar="FILE_OR_URL", help="A config with a `url`, or the server's URL.")]
+ConfigArgument = Annotated[Path, typer.Argument(metavar="FILE", help="Names the server and its fenced tools.")]
+TargetArgument = Annotated[
+    str, typer.Argument(metavar="FILE_OR_URL", help="A config with a `url`, or the server's URL.")
+]
 
 
 def register(app: typer.Typer) -> None:
@@ -111,7 +113,7 @@ def serve(
     - 0: the client has left.
     - 1: FILE is wrong, the server could not be started, or the daemon has ended.
     """
-    file = _config_for(file, context.meta.get(_SERVER, []), observe=observe)
+    file = _resolve_config(file, context.meta.get(_SERVER_META_KEY, []), observe=observe)
     if listen is not None:
         from epochfence.mcp_proxy.transport.listen import serve as serve_http
 
@@ -126,7 +128,7 @@ def serve(
     raise typer.Exit(attach(file, observe=observe))
 
 
-def _config_for(file: Path | None, server: list[str], *, observe: bool) -> Path:
+def _resolve_config(file: Path | None, server: list[str], *, observe: bool) -> Path:
     """Return the user's config, or generate one for the server's command line or URL. Raises UsageError."""
     if file is not None and server:
         raise UsageError(f"{file} names its server: leave out either the file, or the words after it")
@@ -143,7 +145,7 @@ def _config_for(file: Path | None, server: list[str], *, observe: bool) -> Path:
 
 @mcp.command(epilog="Example: epochfence mcp check fence.toml --apply")
 def check(
-    file: File,
+    file: ConfigArgument,
     server: Annotated[
         list[str] | None,
         typer.Argument(metavar="[-- COMMAND...]", help="The server's command line or URL. Only for a new FILE."),
@@ -164,19 +166,19 @@ def check(
     from epochfence.mcp_proxy.authoring import check as checking
     from epochfence.mcp_proxy.authoring.drafts import first_lines
 
-    first = first_lines(file, server) if server else ""
+    config_header = first_lines(file, server) if server else ""
     if file.exists():
-        checking.require_its_server(file, first)
-        first = ""
-    findings = asyncio.run(checking.examine(file, first))
+        checking.require_its_server(file, config_header)
+        config_header = ""
+    assessments = asyncio.run(checking.examine(file, config_header))
     if apply:
-        checking.apply_draft(file, first, findings)
-    _print_findings(findings, first, file, applied=apply, as_json=as_json)
-    raise typer.Exit(int(any(one.warnings for one in findings)))
+        checking.apply_draft(file, config_header, assessments)
+    _print_assessments(assessments, config_header, file, applied=apply, as_json=as_json)
+    raise typer.Exit(int(any(assessment.warnings for assessment in assessments)))
 
 
 @mcp.command(epilog="Example: epochfence mcp login fence.toml")
-def login(target: Target) -> None:
+def login(target: TargetArgument) -> None:
     """Sign in to a server behind a URL with OAuth.
 
     Opens a browser and waits up to five minutes. Tokens are stored in a file that only you can read, and are refreshed
@@ -193,7 +195,7 @@ def login(target: Target) -> None:
 
 
 @mcp.command(epilog="Example: epochfence mcp logout fence.toml")
-def logout(target: Target) -> None:
+def logout(target: TargetArgument) -> None:
     """Delete the tokens of a login, and ask the provider to revoke them."""
     from epochfence.mcp_proxy.transport.login import server_named, sign_out
 
@@ -228,15 +230,15 @@ def status(
     configure_logs()
     statuses = asyncio.run(config_status.statuses(file))
     _print_statuses(statuses, as_json=as_json)
-    if any(call.state == config_status.LOOK or call.waits for one in statuses for call in one.calls):
+    if any(call.state == config_status.LOOK or call.waits for report in statuses for call in report.calls):
         raise typer.Exit(1)
-    if any(one.why is not None for one in statuses):
+    if any(report.why is not None for report in statuses):
         raise typer.Exit(ClusterError.exit_code)
 
 
 @mcp.command(epilog="""Example: epochfence mcp probe fence.toml book '{"seat": "12"}' --apply""")
 def probe(
-    file: File,
+    file: ConfigArgument,
     tool: Annotated[str, typer.Argument(metavar="TOOL", help="Call this fenced tool.")],
     arguments: Annotated[
         str | None, typer.Argument(metavar="ARGUMENTS", help="Its arguments, as a JSON object. Default: none.")
@@ -268,34 +270,39 @@ def probe(
     from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 
     configure_logs()
-    asked = [ToolRequest(name, as_object(text or "{}")) for name, _, text in (one.partition(" ") for one in read or [])]
-    acted = Probe(file, tool, as_object(arguments or "{}"), _print_step, asked, ignore or ())
+    read_requests = [
+        ToolRequest(name, parse_tool_arguments(text or "{}"))
+        for name, _, text in (spec.partition(" ") for spec in read or [])
+    ]
+    undo_probe = Probe(
+        file, tool, parse_tool_arguments(arguments or "{}"), _print_probe_step, read_requests, ignore or ()
+    )
     if not apply:
-        undo = acted.undo or "the guess of `mcp check`"
+        undo = undo_probe.undo or "the guess of `mcp check`"
         typer.echo(f"with --apply, {tool} is called up to eight times on the server of {file}, and undone by {undo}")
         return
     typer.echo("Without the fence")
     try:
-        asyncio.run(acted.without())
+        asyncio.run(undo_probe.without())
         typer.echo("  the effect was LEFT STANDING, until the probe cleaned up\n\nWith the fence")
-        is_escalated = asyncio.run(acted.fenced())
+        is_escalated = asyncio.run(undo_probe.fenced())
     except WrongUndoError:
-        typer.echo(f"\n{acted.report()}")
+        typer.echo(f"\n{undo_probe.report()}")
         raise
     if is_escalated:
-        typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{acted.report()}")
+        typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{undo_probe.report()}")
         raise typer.Exit(1)
-    if not acted.is_proven:
+    if not undo_probe.is_proven:
         typer.echo("  the undo has run, but no tool has read the effect, so the probe has proved nothing")
-        typer.echo(f"  name a call that reads it with --read\n\n{acted.report()}")
-        raise typer.Exit(int(acted.undo is None))
-    typer.echo(f"  nothing was left: the state reads as before the call\n\n{acted.report()}")
-    acted.remember()
-    if acted.undo is None:
+        typer.echo(f"  name a call that reads it with --read\n\n{undo_probe.report()}")
+        raise typer.Exit(int(undo_probe.undo is None))
+    typer.echo(f"  nothing was left: the state reads as before the call\n\n{undo_probe.report()}")
+    undo_probe.remember()
+    if undo_probe.undo is None:
         typer.echo(f"\nThe guess is right. This makes it active: epochfence mcp check {shlex.quote(str(file))} --apply")
 
 
-def as_object(text: str) -> dict[str, Any]:
+def parse_tool_arguments(text: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except ValueError as error:
@@ -308,60 +315,64 @@ def as_object(text: str) -> dict[str, Any]:
 # ---- output -----------------------------------------------------------------------------------------------------
 
 
-def _print_findings(findings: "list[ToolAssessment]", first: str, file: Path, *, applied: bool, as_json: bool) -> None:
+def _print_assessments(
+    assessments: "list[ToolAssessment]", config_header: str, file: Path, *, applied: bool, as_json: bool
+) -> None:
     """Print the tools, warnings and drafted config. `config_header` is empty unless the config file is new."""
-    from epochfence.cli._lines import Cell, Lines, to_copy
+    from epochfence.cli._lines import Cell, LinePrinter, no_wrap
     from epochfence.mcp_proxy.authoring.check import completions, draft
     from epochfence.text.printable import printable
 
-    lines = Lines()
+    printer = LinePrinter()
     if as_json:
-        for one in findings:
-            lines.json(json.dumps(one.as_json(), ensure_ascii=False).encode() + b"\n")
+        for assessment in assessments:
+            printer.print_json(json.dumps(assessment.as_json(), ensure_ascii=False).encode() + b"\n")
         return
-    width = max([4, *(len(printable(one.tool.name)) for one in findings)])
-    lines.row([Cell("TOOL", width, "bold"), Cell("FENCED", 6, "bold"), Cell("UNDONE", style="bold")])
-    for one in findings:
-        fenced = "yes" if one.fenced is not None else ""
-        lines.row([Cell(printable(one.tool.name), width), Cell(fenced, 6), Cell(printable(one.undone))])
-    for one in findings:
-        for warning in one.warnings:
-            lines.text(f"[tools.{printable(one.tool.name)}]: {printable(warning)}")
-    drafted = first + completions(findings) + draft(findings)
-    if drafted:
-        lines.text(f"\n# {'added to' if applied else 'with --apply, this is added to'} {file}")
-        for line in drafted.splitlines():
-            lines.text(to_copy(printable(line)))
+    width = max([4, *(len(printable(assessment.tool.name)) for assessment in assessments)])
+    printer.print_row([Cell("TOOL", width, "bold"), Cell("FENCED", 6, "bold"), Cell("UNDONE", style="bold")])
+    for assessment in assessments:
+        fenced = "yes" if assessment.fenced is not None else ""
+        printer.print_row(
+            [Cell(printable(assessment.tool.name), width), Cell(fenced, 6), Cell(printable(assessment.undone))]
+        )
+    for assessment in assessments:
+        for warning in assessment.warnings:
+            printer.print_text(f"[tools.{printable(assessment.tool.name)}]: {printable(warning)}")
+    draft_text = config_header + completions(assessments) + draft(assessments)
+    if draft_text:
+        printer.print_text(f"\n# {'added to' if applied else 'with --apply, this is added to'} {file}")
+        for line in draft_text.splitlines():
+            printer.print_text(no_wrap(printable(line)))
 
 
 def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
     """Print the open calls of each config."""
-    from epochfence.cli._lines import Cell, Lines, moment
+    from epochfence.cli._lines import Cell, LinePrinter, format_utc_time
     from epochfence.text.printable import printable
 
-    lines = Lines()
-    for one in statuses:
+    printer = LinePrinter()
+    for report in statuses:
         if as_json:
-            values = {**one._asdict(), "calls": [call._asdict() for call in one.calls]}
-            lines.json(json.dumps(values, ensure_ascii=False).encode() + b"\n")
+            values = {**report._asdict(), "calls": [call._asdict() for call in report.calls]}
+            printer.print_json(json.dumps(values, ensure_ascii=False).encode() + b"\n")
             continue
-        daemon = "its daemon runs" if one.keeper_runs else "no daemon runs"
-        lines.text(f"{printable(one.config)}: {daemon}, open calls: {len(one.calls)}")
-        if one.why is not None:
-            lines.text(f"  {printable(one.why)}")
-        for call in one.calls:
-            cells = [moment(call.since_ms), call.tool, call.call_id, call.state, f"by {call.by}"]
-            lines.row([Cell(f"  {printable(text)}", yields=text == call.call_id) for text in cells])
+        daemon = "its daemon runs" if report.keeper_runs else "no daemon runs"
+        printer.print_text(f"{printable(report.config)}: {daemon}, open calls: {len(report.calls)}")
+        if report.why is not None:
+            printer.print_text(f"  {printable(report.why)}")
+        for call in report.calls:
+            cells = [format_utc_time(call.since_ms), call.tool, call.call_id, call.state, f"by {call.by}"]
+            printer.print_row([Cell(f"  {printable(text)}", is_id=text == call.call_id) for text in cells])
             if call.waits:
-                lines.text(f"    {printable(call.waits)}")
+                printer.print_text(f"    {printable(call.waits)}")
     if not statuses and not as_json:
-        lines.text("no config was used here")
+        printer.print_text("no config was used here")
 
 
-def _print_step(step: "ProbeStep") -> None:
-    from epochfence.cli._lines import Lines
+def _print_probe_step(step: "ProbeStep") -> None:
+    from epochfence.cli._lines import LinePrinter
     from epochfence.text.printable import printable
 
-    lines = Lines()
-    lines.text(f"  {step.at_s:5.2f} s  {step.who:8}{printable(' '.join(step.what.split()))}")
-    lines.flush()
+    printer = LinePrinter()
+    printer.print_text(f"  {step.at_s:5.2f} s  {step.who:8}{printable(' '.join(step.what.split()))}")
+    printer.flush()

@@ -83,25 +83,25 @@ def publish(
         metrics_address = settings.metrics_address
     elif once or not settings.metrics_address:
         metrics_address = ""
-    folder = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "epochfence" / "publish"
+    state_dir = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "epochfence" / "publish"
     options = publisher.PublisherOptions(
         is_avro=record_format is RecordFormat.AVRO,
         with_answers=answers,
         state=state,
-        state_folder=folder,
+        state_folder=state_dir,
         follow=not once,
         metrics_address=metrics_address,
         outcomes=not no_outcomes,
         decisions=decisions,
         with_bodies=bodies,
     )
-    written = publisher.publish_topics(settings, find_cluster(settings), options, StopFlag())
-    typer.echo(_summary(written))
+    counts_by_topic = publisher.publish_topics(settings, find_cluster(settings), options, StopFlag())
+    typer.echo(_format_summary(counts_by_topic))
 
 
-def _summary(written: dict[str, int]) -> str:
+def _format_summary(counts_by_topic: dict[str, int]) -> str:
     parts = []
-    for topic, count in written.items():
+    for topic, count in counts_by_topic.items():
         records = f"{count:,} record{'' if count == 1 else 's'}"
-        parts.append(f"{records} to {topic}" if len(written) > 1 else records)
+        parts.append(f"{records} to {topic}" if len(counts_by_topic) > 1 else records)
     return f"published {' and '.join(parts)}"

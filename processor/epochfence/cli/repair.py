@@ -44,20 +44,20 @@ def repair(
     repairer: Repairer | FileRepairer
     repairer = FileRepairer(settings, path_of(address)) if is_file(address) else Repairer(settings, address)
     if apply:
-        _show(repairer.repair(partition, lambda line: typer.echo(line, err=True)), as_json, done=True)
+        _print_plans(repairer.repair(partition, lambda line: typer.echo(line, err=True)), as_json, applied=True)
         return
     plans = repairer.plans(partition)
-    _show(plans, as_json, done=False)
+    _print_plans(plans, as_json, applied=False)
     if any(plan.refusal is not None for plan in plans):
         raise typer.Exit(code=LogError.exit_code)
     raise typer.Exit(code=1 if any(plan.needed for plan in plans) else 0)
 
 
-def _show(plans: list[Plan], as_json: bool, *, done: bool) -> None:
+def _print_plans(plans: list[Plan], as_json: bool, *, applied: bool) -> None:
     for plan in plans:
         if as_json:
-            typer.echo(json.dumps({**plan.to_json(), "done": done and plan.needed}))
+            typer.echo(json.dumps({**plan.to_json(), "done": applied and plan.needed}))
             continue
-        for sentence in plan.sentences():
-            prefix = "done: " if done and plan.needed else ""
-            typer.echo(printable(f"partition {plan.number}: {prefix}{sentence}"))
+        for line in plan.sentences():
+            prefix = "done: " if applied and plan.needed else ""
+            typer.echo(printable(f"partition {plan.number}: {prefix}{line}"))

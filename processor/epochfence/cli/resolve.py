@@ -15,10 +15,16 @@ import typer
 
 from epochfence.audit.render.decision_sentences import explain_decision
 from epochfence.audit.time_ranges import TimeRange
-from epochfence.cli._lines import Lines
-from epochfence.cli._log_options import Since, Until, log_options, time_range, without_undo_at
+from epochfence.cli._lines import LinePrinter
+from epochfence.cli._log_options import (
+    Since,
+    Until,
+    fetch_tools_without_undo_for_calls,
+    format_current_options,
+    parse_time_range,
+)
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
-from epochfence.cli._resolve_many import Request, resolve_many
+from epochfence.cli._resolve_many import ResolveRequest, resolve_many
 from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
@@ -98,8 +104,10 @@ def resolve(
     - 3: with CALL_ID, no decision came in time. It may still come: repeat the command.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    wanted = CallFilter(tool, time_range(since, until), cause, None if ids_file is None else read_ids(ids_file))
-    has_filter = wanted != CallFilter(None, TimeRange(), None)
+    call_filter = CallFilter(
+        tool, parse_time_range(since, until), cause, None if ids_file is None else read_ids(ids_file)
+    )
+    has_filter = call_filter != CallFilter(None, TimeRange(), None)
     if call_id is None and not has_filter:
         raise UsageError("name a call, or choose calls by --tool, --cause, --ids, --since or --until")
     if call_id is not None and (has_filter or reviewed is not None):
@@ -110,14 +118,14 @@ def resolve(
         raise UsageError("--done says that the effect is gone, and --keep that it stays: give one of them")
     if note is not None and not done and not keep:
         raise UsageError("--note needs --keep or --done")
-    resolution = _resolution(done=done, keep=keep)
+    resolution = _choose_resolution(done=done, keep=keep)
     configure_logs()
     if settings.log is not None:
         # Fail on a mistyped path now, because connecting would create an empty log there.
         LogFile(path_of(settings.log)).close()
-    request = Request(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file)
+    request = ResolveRequest(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file)
     if call_id is None:
-        asyncio.run(resolve_many(settings, request, wanted, reviewed, apply=apply))
+        asyncio.run(resolve_many(settings, request, call_filter, reviewed, apply=apply))
     else:
         asyncio.run(_resolve_one(settings, request, call_id))
 
@@ -144,7 +152,7 @@ def _unquote(line: str) -> str:
     return line
 
 
-def _resolution(*, done: bool, keep: bool) -> Resolution:
+def _choose_resolution(*, done: bool, keep: bool) -> Resolution:
     if keep:
         return Resolution.KEEP
     if done:
@@ -152,21 +160,21 @@ def _resolution(*, done: bool, keep: bool) -> Resolution:
     return Resolution.UNDO_AGAIN
 
 
-async def _resolve_one(settings: Settings, request: Request, call_id: str) -> None:
+async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str) -> None:
     """Resolve one call and print its state. Retrying a tool that has no undo re-escalates the call immediately."""
     resolution = request.resolution
-    undoless_tools = set[str]()
-    seqs: list[int] = []
+    tools_without_undo = set[str]()
+    printed_seqs: list[int] = []
 
     def on_decision(committed: CommittedDecision) -> None:
-        seqs.append(committed.decision.seq)
+        printed_seqs.append(committed.decision.seq)
         _print_decision(request.as_json, committed)
 
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {user_name()}")
         resolver = Resolver(operator, resolution, request.note, on_decision)
         try:
-            last = await resolver.resolve(call_id)
+            decision = await resolver.resolve(call_id)
         except NoSuchCallError:
             # Try the argument as the call's UUID only now, because a call id can also look like a UUID.
             found_id = await find_call_id(connection, call_id)
@@ -174,39 +182,45 @@ async def _resolve_one(settings: Settings, request: Request, call_id: str) -> No
                 raise
             call_id = found_id
             notify(f"this is the UUID of call {call_id}")
-            last = await resolver.resolve(call_id)
-        if not resolution.is_recorded_by(last):
-            raise EpochfenceError(explain_overtaking(last))
+            decision = await resolver.resolve(call_id)
+        if not resolution.is_recorded_by(decision):
+            raise EpochfenceError(explain_overtaking(decision))
         # Someone else's request resolved the call before this one was decided.
-        if last.seq < max(seqs):
-            notify(explain_overtaking(last))
+        if decision.seq < max(printed_seqs):
+            notify(explain_overtaking(decision))
         if resolution is Resolution.UNDO_AGAIN:
-            call = last.tool or "", last.call_id, last.decided_at_ms
-            undoless_tools = without_undo_at([call], request.bootstrap_servers, request.prefix)
-        if undoless_tools:
-            last = (await operator.leave_to_a_person(last)).decision
+            call = decision.tool or "", decision.call_id, decision.decided_at_ms
+            tools_without_undo = fetch_tools_without_undo_for_calls([call], request.bootstrap_servers, request.prefix)
+        if tools_without_undo:
+            decision = (await operator.leave_to_a_person(decision)).decision
     if not request.as_json:
-        state = state_after(last) or resolution.value
-        Lines().text("the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}")
+        state = state_after(decision) or resolution.value
+        LinePrinter().print_text(
+            "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
+        )
     if resolution is Resolution.UNDO_AGAIN:
-        _warn_of_open_undo(call_id, undoless_tools, log_options(request.bootstrap_servers, request.prefix))
+        _warn_of_pending_undo(
+            call_id, tools_without_undo, format_current_options(request.bootstrap_servers, request.prefix)
+        )
 
 
 def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
     decision = committed.decision
     if as_json:
-        Lines().json(write_decision(decision))
+        LinePrinter().print_json(write_decision(decision))
     else:
-        Lines().text(printable(f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}"))
+        LinePrinter().print_text(
+            printable(f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}")
+        )
 
 
-def _warn_of_open_undo(call_id: str, undoless_tools: set[str], log: str) -> None:
+def _warn_of_pending_undo(call_id: str, tools_without_undo: set[str], options: str) -> None:
     notify(
         "the undo is only asked for. It runs only if an agent or a compensator with this tool is running. "
-        f"`{command('audit timeline', call_id, log)}` shows how it ends"
+        f"`{command('audit timeline', call_id, options)}` shows how it ends"
     )
     # Only a warning, because an undo may have been added to the tool since.
-    for name in undoless_tools:
+    for name in tools_without_undo:
         notify(
             f"{printable(name)} had no undo at its last try. If it still has none, the effect stays. "
             "Then close it with --done or --keep"

@@ -11,7 +11,7 @@ import typer
 
 from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._streams import Loss, output_loss
+from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
 from epochfence.engine.process.preflight import refuse_unfit_topics
 from epochfence.engine.process.supervisor import StopFlag, supervise, tell_parent, worker_command
 from epochfence.log.file.paths import is_file, path_of
@@ -50,9 +50,9 @@ def run(
     worker: int | None = typer.Option(
         None, hidden=True, help="Which worker this process is. Without it: their parent."
     ),
-    again: bool = typer.Option(False, "--again", hidden=True, help="This worker has ended before."),
-    several: bool = typer.Option(False, "--several", hidden=True, help="Its parent has other workers too."),
-    child: bool = typer.Option(False, "--child", hidden=True, help="Leave when standard input ends."),
+    is_restart: bool = typer.Option(False, "--again", hidden=True, help="This worker has ended before."),
+    has_siblings: bool = typer.Option(False, "--several", hidden=True, help="Its parent has other workers too."),
+    is_child: bool = typer.Option(False, "--child", hidden=True, help="Leave when standard input ends."),
 ) -> None:
     """Run the processor: it reads every event and writes one decision for each, until SIGTERM or Ctrl-C.
 
@@ -62,38 +62,51 @@ def run(
     With a file log, --workers is ignored, and metrics are served only if an address is set.
     """
     # The processor must survive a closed output pipe.
-    output_loss(Loss.IS_IGNORED)
+    set_write_error_policy(WriteErrorPolicy.IGNORE)
     configure_logs()
     settings = load_settings(
         slot=slot, bootstrap_servers=bootstrap_servers, topic_prefix=prefix, metrics_address=metrics_address
     )
-    bootstrap = find_log(settings)
-    stopping = StopFlag(is_child=child)
-    if is_file(bootstrap):
+    address = find_log(settings)
+    should_stop = StopFlag(is_child=is_child)
+    if is_file(address):
         from epochfence.engine.file.run import decide_until_stopped
 
         spare_the_collector()
-        decide_until_stopped(path_of(bootstrap), settings, _announce, stopping)
+        decide_until_stopped(path_of(address), settings, _print_and_flush, should_stop)
         return
     if worker is None:
-        despite_an_election(lambda: refuse_unfit_topics(settings, bootstrap), settings, bootstrap)
-        slots = [f"{settings.slot}-{number}" for number in range(workers)]
-        options = ["--slot", settings.slot, "--bootstrap-servers", bootstrap, "--prefix", settings.topic_prefix]
+        despite_an_election(lambda: refuse_unfit_topics(settings, address), settings, address)
+        slots = [f"{settings.slot}-{index}" for index in range(workers)]
+        worker_args = ["--slot", settings.slot, "--bootstrap-servers", address, "--prefix", settings.topic_prefix]
         if metrics_address is not None:
-            options += ["--metrics-address", metrics_address]
+            worker_args += ["--metrics-address", metrics_address]
         if workers > 1:
-            options += ["--several"]
-        code = supervise(slots, lambda name: worker_command([*options, "--worker", name.rpartition("-")[2]]), stopping)
-        sys.exit(code)
+            worker_args += ["--several"]
+        exit_code = supervise(
+            slots,
+            lambda worker_slot: worker_command([*worker_args, "--worker", worker_slot.rpartition("-")[2]]),
+            should_stop,
+        )
+        sys.exit(exit_code)
     from epochfence.engine.process.acl_wait import work
     from epochfence.engine.process.status_server import served
 
     spare_the_collector()
-    name = f"{settings.slot}-{worker}"
-    with served(settings, bootstrap, name, worker) as metrics:
-        tell = tell_parent if several else None
-        work(settings, bootstrap, name, _announce, stopping, metrics, has_worked=again, tell=tell)
+    worker_slot = f"{settings.slot}-{worker}"
+    with served(settings, address, worker_slot, worker) as metrics:
+        report_status = tell_parent if has_siblings else None
+        work(
+            settings,
+            address,
+            worker_slot,
+            _print_and_flush,
+            should_stop,
+            metrics,
+            has_worked=is_restart,
+            tell=report_status,
+        )
 
 
-def _announce(line: str) -> None:
+def _print_and_flush(line: str) -> None:
     print(line, flush=True)

@@ -8,11 +8,11 @@ import typer
 
 from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._streams import Loss, input_lines, notify, output_loss
+from epochfence.cli._streams import WriteErrorPolicy, notify, read_stdin_lines, set_write_error_policy
 from epochfence.clients.sender import Acknowledged, LineSending
 from epochfence.settings import load_settings
 
-INTERRUPTED = 130
+EXIT_INTERRUPTED = 130
 """The exit code after Ctrl-C. Shells use 128 + SIGINT."""
 
 _EXAMPLE = '{"type":"tool_call","call_id":"7","tool":"reserve","timeout_ms":1000}'
@@ -45,44 +45,46 @@ def send(
     differ.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    output_loss(Loss.IS_TOLD_AT_THE_END)  # the events are sent even if the output is lost
-    by_hand = sys.stdin.isatty()
-    sending = LineSending(settings, find_log(settings), lambda event: _print(event, as_json, by_hand), _warn)
+    set_write_error_policy(WriteErrorPolicy.REPORT_AT_EXIT)  # the events are sent even if the output is lost
+    is_interactive = sys.stdin.isatty()
+    sender = LineSending(
+        settings, find_log(settings), lambda ack: _print_ack(ack, as_json, is_interactive), _warn_of_rejection
+    )
     try:
-        sending.run(input_lines(lambda: _busy(sending)))
+        sender.run(read_stdin_lines(lambda: _has_pending_acks(sender)))
     except KeyboardInterrupt:
-        sending.finish()
-        raise typer.Exit(INTERRUPTED) from None
+        sender.finish()
+        raise typer.Exit(EXIT_INTERRUPTED) from None
     finally:
         if not as_json:
-            _print_summary(sending, settings.topic_prefix)
+            _print_summary(sender, settings.topic_prefix)
 
 
-def _busy(sending: LineSending) -> bool:
+def _has_pending_acks(sender: LineSending) -> bool:
     """Return whether acknowledgements are pending. If not, flush the output, since the caller will block on input."""
-    if sending.busy():
+    if sender.busy():
         return True
     sys.stdout.flush()
     return False
 
 
-def _warn(number: int, why: str) -> None:
-    notify(f"line {number} (counted from 0) will be rejected by a processor with these settings: {why}")
+def _warn_of_rejection(line_number: int, reason: str) -> None:
+    notify(f"line {line_number} (counted from 0) will be rejected by a processor with these settings: {reason}")
 
 
-def _print(event: Acknowledged, as_json: bool, by_hand: bool) -> None:
+def _print_ack(ack: Acknowledged, as_json: bool, is_interactive: bool) -> None:
     if as_json:
-        values = {"line": event.number, "topic": event.topic, "partition": event.partition, "offset": event.offset}
+        values = {"line": ack.number, "topic": ack.topic, "partition": ack.partition, "offset": ack.offset}
         sys.stdout.write(json.dumps(values) + "\n")
-    elif by_hand:
-        print(f"line {event.number}: {event.topic}[{event.partition}]@{event.offset}", flush=True)
+    elif is_interactive:
+        print(f"line {ack.number}: {ack.topic}[{ack.partition}]@{ack.offset}", flush=True)
 
 
-def _print_summary(sending: LineSending, prefix: str) -> None:
-    topics = sorted(sending.acknowledged.items())
-    parts = ", ".join(f"{count:,} {topic.removeprefix(prefix)}" for topic, count in topics)
-    total = sending.acknowledged.total()
-    events = "1 event" if total == 1 else f"{total:,} events"
-    if parts:
-        events += f": {parts}"
-    print(f"acknowledged {events}")
+def _print_summary(sender: LineSending, prefix: str) -> None:
+    topic_counts = sorted(sender.acknowledged.items())
+    breakdown = ", ".join(f"{count:,} {topic.removeprefix(prefix)}" for topic, count in topic_counts)
+    total = sender.acknowledged.total()
+    summary = "1 event" if total == 1 else f"{total:,} events"
+    if breakdown:
+        summary += f": {breakdown}"
+    print(f"acknowledged {summary}")

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from epochfence.cli._streams import print_json
-from epochfence.cli.fold import RulesVersion, parameters_in_force
+from epochfence.cli.fold import RulesVersion, resolve_parameters
 from epochfence.errors import UsageError
 from epochfence.simulation.controls import WHAT_IS_WRONG, control_named
 from epochfence.simulation.policies import LEGEND, narrow, side_by_side, table
@@ -25,7 +25,7 @@ from epochfence.text.printable import printable
 MAX_EXIT_CODE = 100
 """Exit codes wrap at 256, and shells use the codes above 125 themselves."""
 
-_CONTROLS = "; ".join(f"{control}: {wrong}" for control, wrong in WHAT_IS_WRONG.items())
+_CONTROLS_HELP = "; ".join(f"{control}: {description}" for control, description in WHAT_IS_WRONG.items())
 
 
 def register(app: typer.Typer) -> None:
@@ -54,9 +54,11 @@ def simulate(
     ] = False,
     control: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help=f"Break one rule, to see the checks fail. {_CONTROLS}.", show_default=False),
+        typer.Option(
+            metavar="NAME", help=f"Break one rule, to see the checks fail. {_CONTROLS_HELP}.", show_default=False
+        ),
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Run every built-in trace.")] = False,
+    run_all: Annotated[bool, typer.Option("--all", help="Run every built-in trace.")] = False,
     template: Annotated[bool, typer.Option("--template", help="Print a trace that you can edit.")] = False,
     rules_version: RulesVersion = None,
     policies: Annotated[
@@ -66,7 +68,7 @@ def simulate(
     calls: Annotated[
         int, typer.Option(min=1, max=1_000_000, metavar="N", help="With --policies: number of calls.")
     ] = 5_000,
-    as_one_json: Annotated[bool, typer.Option("--json", help="Print the results as one JSON object.")] = False,
+    json_output: Annotated[bool, typer.Option("--json", help="Print the results as one JSON object.")] = False,
 ) -> None:
     """Run traces of events through the protocol, and check its properties. No broker is needed.
 
@@ -77,28 +79,28 @@ def simulate(
     no line `failed=`.
     """
     if policies or template:
-        if (inject, trace_file, control, everything, policies and template) != (None, None, None, False, False):
+        if (inject, trace_file, control, run_all, policies and template) != (None, None, None, False, False):
             raise UsageError("--policies and --template need no trace and no --control, and exclude each other")
         if policies and rules_version is not None:
             raise UsageError("--policies always uses the newest rules: leave out --rules-version")
-        typer.echo(TEMPLATE, nl=False) if template else _print_policies(seed, calls, as_one_json)
+        typer.echo(TEMPLATE, nl=False) if template else _print_policies(seed, calls, json_output)
         return
-    left_out = None
+    broken_rule = None
     if control is not None:
-        left_out = control_named(control)
-    traces = _traces(inject, trace_file, everything, allow_undecodable)
+        broken_rule = control_named(control)
+    traces = _select_traces(inject, trace_file, run_all, allow_undecodable)
     # Built-in traces have fixed expected results, so the user's settings apply only to --trace-file.
-    parameters = parameters_in_force({"rules_version": rules_version}, may_be_set=trace_file is not None)
-    runs = [run_trace(trace, left_out, parameters) for trace in traces]
+    parameters = resolve_parameters({"rules_version": rules_version}, use_settings=trace_file is not None)
+    runs = [run_trace(trace, broken_rule, parameters) for trace in traces]
     if trace_file is not None:
-        _name_what_is_no_event(runs[0])
-    raise typer.Exit(min(_print(runs, as_one_json), MAX_EXIT_CODE))
+        _report_undecodable_lines(runs[0])
+    raise typer.Exit(min(_print_runs(runs, json_output), MAX_EXIT_CODE))
 
 
-def _print(runs: list[TraceResult], as_one_json: bool) -> int:
+def _print_runs(runs: list[TraceResult], json_output: bool) -> int:
     """Print the runs and return how many failed."""
     failed = sum(bool(run.failures) for run in runs)
-    if as_one_json:
+    if json_output:
         data = {"runs": [as_json(run) for run in runs], "failed": failed, "traces": len(runs)}
         print_json(json.dumps(data, ensure_ascii=False).encode() + b"\n")
         return failed
@@ -108,52 +110,52 @@ def _print(runs: list[TraceResult], as_one_json: bool) -> int:
     return failed
 
 
-def _print_policies(seed: int, calls: int, as_one_json: bool) -> None:
-    if not as_one_json:
+def _print_policies(seed: int, calls: int, json_output: bool) -> None:
+    if not json_output:
         typer.echo(f"seed={seed} calls={calls}")  # printed first, so that an interrupted run can be repeated
-    measured = side_by_side(seed, calls)
-    if as_one_json:
-        data = {"seed": seed, "calls": calls, "policies": [run._asdict() for run in measured]}
+    results = side_by_side(seed, calls)
+    if json_output:
+        data = {"seed": seed, "calls": calls, "policies": [run._asdict() for run in results]}
         typer.echo(json.dumps(data))
         return
-    lines = [*table(measured), *LEGEND]
+    lines = [*table(results), *LEGEND]
     width = None
     if sys.stdout.isatty():
         width = get_terminal_size().columns
-    typer.echo("\n".join(lines if width is None or width >= max(map(len, lines)) else narrow(measured, width)))
+    typer.echo("\n".join(lines if width is None or width >= max(map(len, lines)) else narrow(results, width)))
 
 
-def _traces(
-    inject: str | None, trace_file: Path | None, everything: bool, allow_undecodable: bool
+def _select_traces(
+    inject: str | None, trace_file: Path | None, run_all: bool, allow_undecodable: bool
 ) -> tuple[NamedTrace, ...]:
     if allow_undecodable and trace_file is None:
         raise UsageError("--allow-undecodable needs --trace-file")
-    if (inject is not None) + (trace_file is not None) + everything > 1:
+    if (inject is not None) + (trace_file is not None) + run_all > 1:
         raise UsageError("choose one of --inject, --trace-file and --all")
     if inject is not None:
         return (named(inject),)
     if trace_file is not None:
-        return (_read(trace_file, allow_undecodable),)
-    if everything:
+        return (_read_trace(trace_file, allow_undecodable),)
+    if run_all:
         return ALL
     return EIGHT
 
 
-def _name_what_is_no_event(run: TraceResult) -> None:
+def _report_undecodable_lines(run: TraceResult) -> None:
     """Warn about each line that is not an event. Raises UsageError if the trace has no events at all."""
     if len(run.not_events) == len(run.decisions):
         if run.not_events:
-            number, cause = run.not_events[0]
-            why = f": line {number + 1}: {cause}"
+            line_index, cause = run.not_events[0]
+            reason = f": line {line_index + 1}: {cause}"
         else:
-            why = ": it is empty"
-        raise UsageError(f"no line of {run.trace.name} is an event{why}")
-    for number, why in run.not_events:
-        said = f"{run.trace.name}: line {number + 1} is no event ({why}): decided UNDECODABLE"
-        typer.echo(printable(said), err=True)
+            reason = ": it is empty"
+        raise UsageError(f"no line of {run.trace.name} is an event{reason}")
+    for line_index, reason in run.not_events:
+        message = f"{run.trace.name}: line {line_index + 1} is no event ({reason}): decided UNDECODABLE"
+        typer.echo(printable(message), err=True)
 
 
-def _read(path: Path, allow_undecodable: bool) -> NamedTrace:
+def _read_trace(path: Path, allow_undecodable: bool) -> NamedTrace:
     try:
         with path.open("rb") as file:
             return from_chunks(path.name, chunks_of(file), allow_undecodable=allow_undecodable)

@@ -12,11 +12,11 @@ from epochfence.audit.render.decision_sentences import format_alert
 from epochfence.broker import find_log
 from epochfence.call_view.states import parse_state
 from epochfence.cli._lines import (
-    Lines,
+    LinePrinter,
 )
-from epochfence.cli._log_options import log_options, without_undo
+from epochfence.cli._log_options import fetch_tools_without_undo, format_current_options
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix
-from epochfence.cli._print_table import STATUSES, call_json, print_call, print_table
+from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_table
 from epochfence.cli._streams import notify
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.logger import configure_logs
@@ -58,19 +58,21 @@ def table(
     The table lags the decisions by up to two seconds, and closed calls expire after `retention_ms`. Exits with 1 if the
     named call is not in it.
     """
-    wanted = TableFilter(_status_named(status), None if outcome is None else parse_state(outcome), unsettled, standing)
-    if call_id is not None and wanted != TableFilter():
+    table_filter = TableFilter(
+        _parse_status(status), None if outcome is None else parse_state(outcome), unsettled, standing
+    )
+    if call_id is not None and table_filter != TableFilter():
         raise UsageError("--status, --outcome, --unsettled and --standing choose calls: leave them out if you name one")
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     listing = TableListing(settings, find_log(settings), notify)
     configure_logs()
-    lines = Lines()
+    printer = LinePrinter()
     if call_id is None:
         standing_calls, undos = listing.survey()
-        is_about_other_calls = (status is not None or unsettled) and not standing
-        if standing_calls and not as_json and not is_about_other_calls:
-            lines.text(_alarm(standing_calls, bootstrap_servers, prefix))
-        print_table(lines, listing.partitions(wanted, undos), as_json, undos)
+        has_unrelated_filter = (status is not None or unsettled) and not standing
+        if standing_calls and not as_json and not has_unrelated_filter:
+            printer.print_text(_build_alert(standing_calls, bootstrap_servers, prefix))
+        print_table(printer, listing.partitions(table_filter, undos), as_json, undos)
         return
     call, undos = listing.call(call_id)
     if call is None:
@@ -79,12 +81,12 @@ def table(
             "it is closed and forgotten. `epochfence decisions --call` shows its decisions"
         )
     if as_json:
-        lines.json(call_json(call, undos))
+        printer.print_json(encode_call_json(call, undos))
     else:
-        print_call(lines, call, undos)
+        print_call(printer, call, undos)
 
 
-def _status_named(name: str | None) -> Status | None:
+def _parse_status(name: str | None) -> Status | None:
     if name is None:
         return None
     if name.upper() not in STATUSES:
@@ -92,9 +94,11 @@ def _status_named(name: str | None) -> Status | None:
     return Status(name.upper())
 
 
-def _alarm(records: list[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> str:
-    tools = Counter[str | None](record.tool for record in records)
+def _build_alert(records: list[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> str:
+    counts_by_tool = Counter[str | None](record.tool for record in records)
     # Flagged calls cannot be undone by `resolve`, because rules version 1 dropped their arguments.
-    flagged = Counter[str | None](record.tool for record in records if not record.may_stand)
-    undoless_tools = without_undo(records, bootstrap_servers, prefix)
-    return format_alert(tools, flagged, undoless_tools, log_options(bootstrap_servers, prefix))
+    flagged_by_tool = Counter[str | None](record.tool for record in records if not record.may_stand)
+    tools_without_undo = fetch_tools_without_undo(records, bootstrap_servers, prefix)
+    return format_alert(
+        counts_by_tool, flagged_by_tool, tools_without_undo, format_current_options(bootstrap_servers, prefix)
+    )

@@ -79,27 +79,32 @@ def apply(
     Prints any remaining differences and then exits with 1.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    needs = TopicNeeds.of(settings)
+    requirements = TopicNeeds.of(settings)
     admin, bootstrap = _connect(settings)
-    reader = reader_config(settings, bootstrap)
-    done = apply_topics(
+    consumer_config = reader_config(settings, bootstrap)
+    changes = apply_topics(
         admin,
         sender_config(settings, bootstrap),
         settings.topic_prefix,
-        reader_config=reader,
+        reader_config=consumer_config,
         partitions=partitions,
         replication=replication,
         fix_config=fix_config,
-        needs=needs,
+        needs=requirements,
     )
-    for line in done or ["nothing to do"]:
+    for line in changes or ["nothing to do"]:
         typer.echo(printable(line))
-    left = compare_topics(
-        admin, reader, settings.topic_prefix, partitions=partitions, replication=replication, needs=needs
+    comparison = compare_topics(
+        admin,
+        consumer_config,
+        settings.topic_prefix,
+        partitions=partitions,
+        replication=replication,
+        needs=requirements,
     )
-    for line in (*map(str, left.differences), *left.notes()):
+    for line in (*map(str, comparison.differences), *comparison.notes()):
         typer.echo(printable(line), err=True)
-    raise typer.Exit(code=1 if left.differences else 0)
+    raise typer.Exit(code=1 if comparison.differences else 0)
 
 
 @topics.command(epilog="Example: epochfence topics check --json")
@@ -115,19 +120,19 @@ def check(
     Exits with 1 if there are differences. Settings that the cluster hides are ignored.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    needs = TopicNeeds.of(settings)
+    requirements = TopicNeeds.of(settings)
     admin, bootstrap = _connect(settings)
-    compared = compare_topics(
+    comparison = compare_topics(
         admin,
         reader_config(settings, bootstrap),
         settings.topic_prefix,
         partitions=partitions,
         replication=replication,
-        needs=needs,
+        needs=requirements,
     )
-    for note in compared.notes():
+    for note in comparison.notes():
         typer.echo(printable(note), err=True)
-    differences = compared.differences
+    differences = comparison.differences
     for difference in differences:
         typer.echo(json.dumps(asdict(difference)) if as_json else printable(str(difference)))
     if not differences and not as_json:
@@ -168,13 +173,15 @@ def print_topics(
     The limits on a record follow from the setting `max_body_bytes`. The settings in `skip_topic_settings` are left out.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    wanted = wanted_topics(settings, partitions, replication, outcomes=outcomes, decisions=decisions)
+    definitions = wanted_topics(settings, partitions, replication, outcomes=outcomes, decisions=decisions)
     if tool is TopicTool.STRIMZI:
-        typer.echo(as_strimzi_topics(wanted, strimzi_cluster), nl=False)
+        typer.echo(as_strimzi_topics(definitions, strimzi_cluster), nl=False)
     elif tool is TopicTool.TERRAFORM:
-        typer.echo(as_terraform(wanted), nl=False)
+        typer.echo(as_terraform(definitions), nl=False)
     else:
-        typer.echo(as_kafka_topics(wanted, settings.bootstrap_servers or "localhost:9092", command_config), nl=False)
+        typer.echo(
+            as_kafka_topics(definitions, settings.bootstrap_servers or "localhost:9092", command_config), nl=False
+        )
 
 
 @topics.command(epilog="Example: epochfence topics acls --role planner --principal User:alice")
@@ -190,7 +197,7 @@ def acls(
             help="Kafka principal that has the role, such as User:alice. Default: a user with the role's name.",
         ),
     ] = None,
-    output: Annotated[
+    output_format: Annotated[
         AclFormat,
         typer.Option(
             "--format",
@@ -220,7 +227,7 @@ def acls(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     grants = grants_of(principals_of(roles_named(role or ()), principal or ()), settings.topic_prefix)
     if apply:
-        if output is AclFormat.STRIMZI:
+        if output_format is AclFormat.STRIMZI:
             raise UsageError("--apply does not work with --format strimzi: send the output to `kubectl apply -f -`")
         admin, _ = _connect(settings)
         grants = apply_grants(admin, grants)
@@ -231,7 +238,7 @@ def acls(
         for grant in grants:
             typer.echo(f"{grant.principal} now has {grant.right}")
         typer.echo("" if grants else "nothing to do", nl=not grants)
-    elif output is AclFormat.STRIMZI:
+    elif output_format is AclFormat.STRIMZI:
         typer.echo(as_strimzi_users(grants, strimzi_cluster), nl=False)
     else:
         for line in as_commands(grants, settings.bootstrap_servers or "localhost:9092", command_config):

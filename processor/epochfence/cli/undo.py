@@ -22,8 +22,8 @@ from epochfence.calls.rollback.by_an_operator import (
     UndoStatusLine,
 )
 from epochfence.calls.rollback.reports import format_complete_since
-from epochfence.cli._lines import Lines
-from epochfence.cli._log_options import log_options
+from epochfence.cli._lines import LinePrinter
+from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify
 from epochfence.clients.connections.opening import connect
@@ -34,8 +34,8 @@ from epochfence.settings import Settings, load_settings
 from epochfence.stories.sentences import command
 from epochfence.text.printable import printable
 
-_ANSWER_TIMEOUT_MS = 30_000
-_SHOWN_CHARACTERS = 200
+_RESPONSE_TIMEOUT_MS = 30_000
+_MAX_ARGUMENT_CHARS = 200
 
 
 def register(app: typer.Typer) -> None:
@@ -43,7 +43,7 @@ def register(app: typer.Typer) -> None:
     app.command("undo", epilog="Example: epochfence undo --conversation trip-7 --apply")(undo)
 
 
-class Chosen(NamedTuple):
+class UndoSelection(NamedTuple):
     """One call, or the calls of a conversation."""
 
     call_id: str | None
@@ -84,43 +84,47 @@ def undo(
         raise UsageError("--after and --agent choose calls of a conversation: they need --conversation")
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     configure_logs()
-    chosen = Chosen(call_id, conversation, after, agent)
+    selection = UndoSelection(call_id, conversation, after, agent)
     if not asyncio.run(
-        _undo(settings, chosen, wait if apply else None, as_json, log_options(bootstrap_servers, prefix))
+        _run_rollback(
+            settings, selection, wait if apply else None, as_json, format_current_options(bootstrap_servers, prefix)
+        )
     ):
         raise typer.Exit(1)
 
 
-async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_json: bool, log: str) -> bool:
+async def _run_rollback(
+    settings: Settings, selection: UndoSelection, wait_s: float | None, as_json: bool, options: str
+) -> bool:
     """Roll back and print the selected calls. A `wait_s` of None makes it a dry run.
 
     Returns whether all calls were undone or, in a dry run, can be. `options` selects the log in suggested commands.
     """
-    out = Lines()
-    is_asked_for = False
+    printer = LinePrinter()
+    already_requested = False
     async with connect(settings) as connection:
-        asked = OperatorRollback(CallLog(connection, f"operator {user_name()}", _ANSWER_TIMEOUT_MS))
-        if chosen.conversation is None:
-            await asked.select_call(chosen.call_id or "")
+        rollback = OperatorRollback(CallLog(connection, f"operator {user_name()}", _RESPONSE_TIMEOUT_MS))
+        if selection.conversation is None:
+            await rollback.select_call(selection.call_id or "")
         else:
-            await asked.select_conversation(chosen.conversation, chosen.after, chosen.agent)
-        lines = await asked.preview()
-        if (complete_since := await asked.complete_since()) is not None:
+            await rollback.select_conversation(selection.conversation, selection.after, selection.agent)
+        statuses = await rollback.preview()
+        if (complete_since := await rollback.complete_since()) is not None:
             notify(format_complete_since(complete_since))
         if wait_s is None:
-            for line in lines:
-                _print(out, line, as_json)
-            is_asked_for = await asked.is_already_requested()
-        elif lines:
-            lines = [_print(out, line, as_json) async for line in asked.apply(lines, wait_s)]
-    states = [line.state for line in lines]
-    if not lines:
+            for status in statuses:
+                _print_status(printer, status, as_json)
+            already_requested = await rollback.is_already_requested()
+        elif statuses:
+            statuses = [_print_status(printer, status, as_json) async for status in rollback.apply(statuses, wait_s)]
+    states = [status.state for status in statuses]
+    if not statuses:
         notify("none of the chosen calls has an effect of its own")
     elif wait_s is not None:
         notify(f"{states.count(UNDONE):,} of {len(states):,} calls are undone")
-        if stuck := next((line for line in lines if line.state in UNFINISHED), None):
-            notify(f"the request stays on record. {_next_step(stuck, log)}")
-    elif is_asked_for:
+        if stuck := next((status for status in statuses if status.state in UNFINISHED), None):
+            notify(f"the request stays on record. {_suggest_next_step(stuck, options)}")
+    elif already_requested:
         notify(
             "a rollback of these calls is on record already, and has not ended. With --apply the command waits for it"
         )
@@ -131,27 +135,27 @@ async def _undo(settings: Settings, chosen: Chosen, wait_s: float | None, as_jso
     return set(states) <= {UNDONE}
 
 
-def _next_step(stuck: UndoStatusLine, log: str) -> str:
+def _suggest_next_step(stuck: UndoStatusLine, options: str) -> str:
     if stuck.reason == NO_PROCESS:
         return "Start the agent or proxy if it does not run"
-    step = f"`{command('audit timeline', stuck.call_id, log)}` shows how the next undo stands"
+    hint = f"`{command('audit timeline', stuck.call_id, options)}` shows how the next undo stands"
     if stuck.state != ESCALATED:
-        return step
-    return f"{step}. `{command('resolve', stuck.call_id, log)}` tries it again, or closes it with --done or --keep"
+        return hint
+    return f"{hint}. `{command('resolve', stuck.call_id, options)}` tries it again, or closes it with --done or --keep"
 
 
-def _print(out: Lines, line: UndoStatusLine, as_json: bool) -> UndoStatusLine:
+def _print_status(printer: LinePrinter, status: UndoStatusLine, as_json: bool) -> UndoStatusLine:
     """Print a call's status and return it unchanged."""
     # Keys that start with "@" are internal metadata.
-    arguments = {name: value for name, value in parse_json_object(line.arguments).items() if not name.startswith("@")}
+    arguments = {name: value for name, value in parse_json_object(status.arguments).items() if not name.startswith("@")}
     if as_json:
-        out.json(json.dumps(line._asdict() | {"arguments": arguments}).encode() + b"\n")
-        return line
-    shown = ""
+        printer.print_json(json.dumps(status._asdict() | {"arguments": arguments}).encode() + b"\n")
+        return status
+    arguments_text = ""
     if arguments:
-        shown = json.dumps(arguments, ensure_ascii=False)
-    if len(shown) > _SHOWN_CHARACTERS:
-        shown = shown[:_SHOWN_CHARACTERS] + "…"
-    call = " ".join(filter(None, (line.call_id, line.tool, shown)))
-    out.text(printable(f"{line.state}: {call}{line.reason and f' ({line.reason})'}"))
-    return line
+        arguments_text = json.dumps(arguments, ensure_ascii=False)
+    if len(arguments_text) > _MAX_ARGUMENT_CHARS:
+        arguments_text = arguments_text[:_MAX_ARGUMENT_CHARS] + "…"
+    call = " ".join(filter(None, (status.call_id, status.tool, arguments_text)))
+    printer.print_text(printable(f"{status.state}: {call}{status.reason and f' ({status.reason})'}"))
+    return status

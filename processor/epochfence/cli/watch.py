@@ -7,17 +7,17 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.escalated_calls import EscalatedCalls
-from epochfence.cli._lines import Lines, to_copy
-from epochfence.cli._log_options import log_options_for_any_folder, open_cluster
+from epochfence.cli._lines import LinePrinter, no_wrap
+from epochfence.cli._log_options import format_portable_options, open_live_log
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._streams import Loss, end_if_reader_left, notify, output_loss
+from epochfence.cli._streams import WriteErrorPolicy, notify, raise_if_pipe_closed, set_write_error_policy
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.operations.watch import Alarms
 from epochfence.operations.watch_rejections import RejectionWatch
 from epochfence.operations.watch_webhooks import AlarmSubject, Command, Receiver, Webhook, alarm_json, alarm_text
 
-_LOOK_EVERY_S = 0.5
+_POLL_INTERVAL_S = 0.5
 
 
 def register(app: typer.Typer) -> None:
@@ -75,35 +75,35 @@ def watch(
         receivers.append(Command(command))
     if webhook is not None:
         receivers.append(Webhook(webhook))
-    only_prints = not receivers
-    output_loss(Loss.ENDS_IT if only_prints else Loss.IS_IGNORED)
-    lines = Lines()
-    stopping = StopFlag()
-    options = log_options_for_any_folder(bootstrap_servers, prefix)
+    stdout_only = not receivers
+    set_write_error_policy(WriteErrorPolicy.ABORT if stdout_only else WriteErrorPolicy.IGNORE)
+    printer = LinePrinter()
+    should_stop = StopFlag()
+    options = format_portable_options(bootstrap_servers, prefix)
 
-    def print_line(story: AlarmSubject) -> None:
+    def print_alert(subject: AlarmSubject) -> None:
         if as_json:
-            lines.json(alarm_json(story))
+            printer.print_json(alarm_json(subject))
         else:
-            lines.text(to_copy(alarm_text(story)))
-        lines.flush()
+            printer.print_text(no_wrap(alarm_text(subject)))
+        printer.flush()
 
-    archive = open_cluster(bootstrap_servers, prefix)
-    waiting = EscalatedCalls(archive)
-    alarms = Alarms(
-        waiting, [print_line, *receivers], state, notify, all_clear=all_clear, rejections=RejectionWatch(archive)
+    log = open_live_log(bootstrap_servers, prefix)
+    escalated_calls = EscalatedCalls(log)
+    alerter = Alarms(
+        escalated_calls, [print_alert, *receivers], state, notify, all_clear=all_clear, rejections=RejectionWatch(log)
     )
     if once:
-        untold = alarms.tell(options, stopping)
-        if untold:
-            raise EpochfenceError(f"calls that are not told: {untold:,}. Run the command again")
+        undelivered = alerter.tell(options, should_stop)
+        if undelivered:
+            raise EpochfenceError(f"calls that are not told: {undelivered:,}. Run the command again")
         return
     notify("watching for calls that need a person")
-    while not stopping():
+    while not should_stop():
         try:
-            alarms.tell(options, stopping)
+            alerter.tell(options, should_stop)
         except ClusterError as error:
             notify(f"the log cannot be read at the moment: {error}")
-        if only_prints:
-            end_if_reader_left()
-        time.sleep(_LOOK_EVERY_S)
+        if stdout_only:
+            raise_if_pipe_closed()
+        time.sleep(_POLL_INTERVAL_S)

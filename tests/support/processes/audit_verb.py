@@ -9,7 +9,7 @@ from epochfence.cli import _log_options
 from epochfence.cli.main import main
 from tests.support.logs.memory_archive import MemoryArchive
 
-OPEN_ARCHIVE = _log_options.open_archive
+OPEN_ARCHIVE = _log_options.open_log
 
 
 class Said(NamedTuple):
@@ -25,7 +25,7 @@ def run_audit(
 ) -> Said:
     """Run it with these arguments, as a person would, to its end. Without an archive it opens one itself."""
     opened = OPEN_ARCHIVE if archive is None else lambda servers, prefix, from_dir: archive
-    monkeypatch.setattr(_log_options, "open_archive", opened)
+    monkeypatch.setattr(_log_options, "open_log", opened)
     monkeypatch.setattr(sys, "argv", ["epochfence", "audit", *arguments])
     with pytest.raises(SystemExit) as left:
         main()

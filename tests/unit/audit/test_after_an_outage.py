@@ -10,7 +10,7 @@ from epochfence.audit.render.decision_sentences import explain_decision, format_
 from epochfence.audit.report import make_report
 from epochfence.audit.search import find_calls
 from epochfence.audit.time_ranges import TimeRange, format_timestamp
-from epochfence.cli.decisions import decision_notes
+from epochfence.cli.decisions import format_decision_warnings
 from epochfence.console.groups import merge_other_problems
 from epochfence.operations.resolving import explain_overtaking
 from epochfence.protocol.conventions.remarks import Why, event_id
@@ -53,7 +53,7 @@ def test_a_late_error_is_not_called_an_effect(archive, audit, orphans):
     archive.say(result(1, Outcome.UNKNOWN, **names))
 
     late = archive.decisions()[-1]
-    for text in (explain_decision(late), decision_notes(late), explain_overtaking(late)):
+    for text in (explain_decision(late), format_decision_warnings(late), explain_overtaking(late)):
         assert "possible" in text
     report = " ".join(audit("report", "--calls").out.split())
     for claim in ("a late effect", "report an effect", "a success came", "an effect came"):

@@ -4,7 +4,7 @@ import pytest
 
 from epochfence.audit.verify import prove, verify_partitions
 from epochfence.audit.verify_findings import FindingKind, Proof
-from epochfence.cli._audit_verify import report
+from epochfence.cli._audit_verify import report_proof
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.relations import ORDER
@@ -45,7 +45,7 @@ def test_undos_from_the_oldest_to_the_newest_are_found():
     log = Undos().begin("hotel", "0 9 trip").end("hotel").begin("car", "0 10 trip")
     assert log.found() == [(FindingKind.UNDONE_EARLY, "undo/hotel")]
     with pytest.raises(EpochfenceError, match="1 calls were taken back too early or twice") as raised:
-        report(prove(log), as_json=False)
+        report_proof(prove(log), as_json=False)
     assert not isinstance(raised.value, LogError)
 
 

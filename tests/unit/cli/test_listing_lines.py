@@ -7,9 +7,18 @@ import pytest
 from rich.cells import cell_len
 from rich.text import Text
 
-from epochfence.cli._lines import LINE_CELLS, Cell, broken, cropped, laid_out, moment, size, stacked
-from epochfence.cli._print_table import call_cells, summary
-from epochfence.cli.decisions import decision_cells, decision_notes
+from epochfence.cli._lines import (
+    MAX_LINE_WIDTH,
+    Cell,
+    format_body_size,
+    format_row,
+    format_stacked_row,
+    format_utc_time,
+    truncate,
+    wrap_line,
+)
+from epochfence.cli._print_table import build_call_row, format_totals
+from epochfence.cli.decisions import build_decision_row, format_decision_warnings
 from epochfence.clients.reading.epoch_table import CallInTable, Standing
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Decision, Dispatch
@@ -19,14 +28,14 @@ from tests.support.logs.builders import Log, call, compensation, result, timeout
 HOSTILE = "\x1b[2J[red]\u202e\n" + "語" * 70
 
 
-def line(cells: list[Cell], room: int | None = LINE_CELLS) -> str:
+def line(cells: list[Cell], room: int | None = MAX_LINE_WIDTH) -> str:
     """As `Lines.row` prints it, without colours."""
-    return laid_out(cells, room).plain
+    return format_row(cells, room).plain
 
 
 def said(decision: Decision, partition: int = 3) -> str:
     """Without the time and the outcome."""
-    return line(decision_cells(CommittedDecision(decision, partition, 0, 0))[:-2])
+    return line(build_decision_row(CommittedDecision(decision, partition, 0, 0))[:-2])
 
 
 def test_the_ghost_write_as_a_person_reads_it() -> None:
@@ -37,10 +46,10 @@ def test_the_ghost_write_as_a_person_reads_it() -> None:
         "  3      3 7            RESULT 1       REJECT STALE_EPOCH          2 COMPENSATING",
         "  3      4 7            COMPENSATION 2 COMMIT                      2 COMMITTED",
     ]
-    ends = [line(decision_cells(CommittedDecision(one, 0, 0, 1_500))[-2:]) for one in log.decisions]
+    ends = [line(build_decision_row(CommittedDecision(one, 0, 0, 1_500))[-2:]) for one in log.decisions]
     assert ends == [f"1970-01-01 00:00:01.500 {word}" for word in ("running", "being undone", "being undone", "undone")]
-    assert "no commit covers" in decision_notes(log.decisions[2])
-    assert decision_notes(log.decisions[3]) == ""
+    assert "no commit covers" in format_decision_warnings(log.decisions[2])
+    assert format_decision_warnings(log.decisions[3]) == ""
 
 
 def test_a_committed_payload_is_given_as_its_size() -> None:
@@ -60,7 +69,7 @@ def test_an_epoch_that_was_not_said_and_a_record_that_is_no_event() -> None:
 
 def test_unsettled_is_said_in_words() -> None:
     (decision,) = Log(call()).decisions
-    assert "unsettled" in decision_notes(dataclasses.replace(decision, unsettled=True))
+    assert "unsettled" in format_decision_warnings(dataclasses.replace(decision, unsettled=True))
 
 
 @pytest.mark.parametrize("verdict", list(Verdict))
@@ -86,7 +95,7 @@ def test_no_control_character_is_in_a_line(verdict: Verdict, reason: Reason) -> 
 
 def test_a_line_of_the_table() -> None:
     log = Log(call(), timeout(1), compensation(2))
-    assert line(call_cells(CallInTable(0, log.record))) == (
+    assert line(build_call_row(CallInTable(0, log.record))) == (
         "  0      3 7                         2 COMMITTED     2 COMPENSATION OK           undone         reserve"
     )
 
@@ -102,7 +111,7 @@ def test_alarms_stand_in_words_in_the_table() -> None:
         committed_outcome=Outcome.OK,
     )
     for changes, alarm in (({"unsettled": True}, "UNSETTLED"), ({"status": Status.ESCALATED}, "ESCALATED")):
-        shown = line(call_cells(CallInTable(99, dataclasses.replace(record, **changes))))
+        shown = line(build_call_row(CallInTable(99, dataclasses.replace(record, **changes))))
         assert alarm in shown.split()
         assert shown.isprintable()
 
@@ -111,14 +120,14 @@ def test_an_id_is_never_cut() -> None:
     call_id = "step/conversation%2042/1/" + "x" * 60
     log = Log(call(call_id=call_id), timeout(1, call_id=call_id))
     rows = [
-        call_cells(CallInTable(0, log.partition.calls[call_id])),
-        decision_cells(CommittedDecision(log.decisions[1], 0, 0, 0)),
+        build_call_row(CallInTable(0, log.partition.calls[call_id])),
+        build_decision_row(CommittedDecision(log.decisions[1], 0, 0, 0)),
     ]
     for cells in rows:
         assert call_id in line(cells, room=None).split()
         assert call_id in line(cells, room=200).split()
         assert call_id in line(cells).split()
-        assert call_id in " ".join(text.plain for text in stacked(cells, 40)).split()
+        assert call_id in " ".join(text.plain for text in format_stacked_row(cells, 40)).split()
 
 
 def test_the_table_in_numbers() -> None:
@@ -129,23 +138,27 @@ def test_the_table_in_numbers() -> None:
             Standing(Status.ESCALATED, True): 1,
         }
     )
-    assert summary(standings, ["0: 7", "1: nothing decided"]) == [
+    assert format_totals(standings, ["0: 7", "1: nothing decided"]) == [
         "1,203 calls: 1,202 COMMITTED, 1 ESCALATED; 3 unsettled",
         "seq by partition: 0: 7, 1: nothing decided",
     ]
-    assert summary(Counter(), []) == ["0 calls; 0 unsettled", "seq by partition: "]
+    assert format_totals(Counter(), []) == ["0 calls; 0 unsettled", "seq by partition: "]
 
 
 def test_text_is_cropped_by_the_cells_that_it_takes() -> None:
-    assert cropped("short", 8) == "short"
-    assert cropped("a-long-call-id", 8) == "a-long-…"
-    assert cell_len(cropped("語" * 20, 8)) == 8
+    assert truncate("short", 8) == "short"
+    assert truncate("a-long-call-id", 8) == "a-long-…"
+    assert cell_len(truncate("語" * 20, 8)) == 8
 
 
 def test_sizes_and_moments() -> None:
-    assert [size(None), size(b""), size(b"x" * 262_144)] == ["none", "0 B", "262 kB"]
-    assert moment(0) == "1970-01-01 00:00:00.000 UTC"
-    assert moment(2**62) == f"{2**62} ms"
+    assert [format_body_size(None), format_body_size(b""), format_body_size(b"x" * 262_144)] == [
+        "none",
+        "0 B",
+        "262 kB",
+    ]
+    assert format_utc_time(0) == "1970-01-01 00:00:00.000 UTC"
+    assert format_utc_time(2**62) == f"{2**62} ms"
 
 
 @pytest.mark.parametrize("room", [80, 40])
@@ -154,10 +167,10 @@ def test_on_a_narrow_terminal_a_row_takes_several_lines_and_nothing_is_lost(room
     log = Log(call(call_id=call_id, orphans=Orphans.COMPENSATE), timeout(1, call_id=call_id))
     log.say(compensation(2, call_id=call_id))
     log.say(result(1, call_id=call_id))
-    rows = [decision_cells(CommittedDecision(decision, 0, 0, 0)) for decision in log.decisions]
-    rows.append(call_cells(CallInTable(0, log.partition.calls[call_id])))
+    rows = [build_decision_row(CommittedDecision(decision, 0, 0, 0)) for decision in log.decisions]
+    rows.append(build_call_row(CallInTable(0, log.partition.calls[call_id])))
     for cells in rows:
-        lines = [text.plain for text in stacked(cells, room)]
+        lines = [text.plain for text in format_stacked_row(cells, room)]
         assert all(cell_len(line) <= room for line in lines)
         assert lines[0] == f"0 {cells[1].text.strip()} {call_id}"
         words = " ".join(lines).split()
@@ -166,6 +179,6 @@ def test_on_a_narrow_terminal_a_row_takes_several_lines_and_nothing_is_lost(room
 
 def test_a_line_breaks_between_words_and_a_long_word_stays_whole() -> None:
     line = Text("  yes  the chain holds, " + "x" * 50 + " of it", "bold")
-    assert [part.plain for part in broken(line, 24)] == ["  yes  the chain holds,", "  " + "x" * 50, "  of it"]
-    assert [part.plain for part in broken(Text("a b"), 3)] == ["a b"]
-    assert [part.plain for part in broken(Text(""), 3)] == [""]
+    assert [part.plain for part in wrap_line(line, 24)] == ["  yes  the chain holds,", "  " + "x" * 50, "  of it"]
+    assert [part.plain for part in wrap_line(Text("a b"), 3)] == ["a b"]
+    assert [part.plain for part in wrap_line(Text(""), 3)] == [""]

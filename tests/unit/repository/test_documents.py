@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from docs import generate, verbs
 from epochfence import __version__
-from epochfence.cli.main import GROUPS, VERBS, app
+from epochfence.cli.main import COMMAND_GROUPS, GROUP_BY_COMMAND, app
 from epochfence.errors import EpochfenceError
 from epochfence.settings import Settings
 
@@ -94,7 +94,7 @@ def test_every_setting_is_told_with_its_default() -> None:
 
 
 def test_every_verb_has_a_section() -> None:
-    assert {words.split()[0] for words, _ in verbs.commands()} == set(VERBS)
+    assert {words.split()[0] for words, _ in verbs.commands()} == set(GROUP_BY_COMMAND)
 
 
 @pytest.mark.parametrize("words", [words for words, _ in verbs.commands()])
@@ -124,7 +124,7 @@ def test_the_first_help_lists_each_verb_under_its_group() -> None:
     shown = CliRunner().invoke(app, ["--help"], env={"COLUMNS": "2000"}).output
     panels = re.findall(r"╭─ (.*?) ─.*?\n(.*?)╰", shown, re.DOTALL)[1:]  # the first has the options
     assert [(title, tuple(re.findall(r"^│ (\S+)", rows, re.MULTILINE))) for title, rows in panels] == [
-        (group, tuple(verbs)) for group, verbs in GROUPS.items()
+        (group, tuple(verbs)) for group, verbs in COMMAND_GROUPS.items()
     ]
 
 

@@ -17,7 +17,7 @@ import fastavro
 import pytest
 import typer
 
-from epochfence.cli.main import GROUPS
+from epochfence.cli.main import COMMAND_GROUPS
 from epochfence.public import PUBLIC_API
 from epochfence.testing.brokers import cannot
 from tests.support.runner.suites import SUITES
@@ -298,7 +298,9 @@ def commands(command: Any, words: tuple[str, ...]) -> Iterator[tuple[str, Any]]:
 
 
 def test_one_module_a_verb() -> None:
-    assert sorted(path.stem for path in VERB_MODULES) == sorted(verb for verbs in GROUPS.values() for verb in verbs)
+    assert sorted(path.stem for path in VERB_MODULES) == sorted(
+        verb for verbs in COMMAND_GROUPS.values() for verb in verbs
+    )
 
 
 @pytest.mark.parametrize("path", VERB_MODULES, ids=name_of)
